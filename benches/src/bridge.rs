@@ -11,7 +11,7 @@ use async_nats::jetstream::{self, Context};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use lapin::options::{BasicPublishOptions, QueueDeclareOptions};
 use lapin::{BasicProperties, Channel, Connection};
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint};
 use mesh_service::standalone::{self, Registration};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant, SystemTime};
 
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use mesh_tests::servers::install;
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};

@@ -7,8 +7,8 @@
 use std::fs;
 use std::time::Duration;
 
-use mesh_core::manifest::ModuleManifest;
 use mesh_deploy::{Approval, Project, UpOptions};
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::Broker;
 use mesh_tests::servers::Port;
 use mesh_tests::servers::nats::find_program;

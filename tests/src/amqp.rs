@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use mesh_core::credential::Credential;
 use mesh_core::identity::{Principal, Responder};
-use mesh_core::manifest::Mesh;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
     AppendOptions, Calls, Connection, ConsumeOptions, Deliveries, Delivery, ErrorKind, Incoming,
@@ -14,6 +13,7 @@ use mesh_core::port::{
     TransportError,
 };
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
+use mesh_manifest::Mesh;
 use mesh_policy::compose::Composition;
 use mesh_policy::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
 use mesh_testkit::fixtures::{self, filter, message, module_name};

@@ -12,8 +12,9 @@ const BIOME: &str = "2.6.12";
 const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "mesh-core",
-        &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta"],
+        &["tokio", "async-std", "smol", "mio", "rand", "getrandom", "fastrand", "quanta", "toml"],
     ),
+    ("mesh-manifest", &["tokio", "rand"]),
     ("mesh-sdk", &["async-nats", "lapin", "rustls", "mesh-transport-mem", "mesh-admin"]),
     ("mesh-policy", &["tokio", "rand", "mesh-admin"]),
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
@@ -26,10 +27,10 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-testkit", &["async-nats", "lapin", "age", "hyper", "rusqlite", "mesh-federation"]),
     ("mesh-deploy", &["clap", "anstream", "mesh-simulation"]),
     ("mesh-control", &["async-nats", "lapin", "mesh-transport-mem"]),
-    ("mesh-federation", &["async-nats", "lapin", "mesh-transport-mem"]),
+    ("mesh-federation", &["async-nats", "lapin", "mesh-manifest", "mesh-transport-mem"]),
     ("mesh-transport-mem", &["async-nats", "lapin"]),
-    ("mesh-transport-nats", &["lapin", "mesh-transport-mem"]),
-    ("mesh-transport-amqp", &["async-nats", "mesh-transport-mem"]),
+    ("mesh-transport-nats", &["lapin", "mesh-manifest", "mesh-transport-mem"]),
+    ("mesh-transport-amqp", &["async-nats", "mesh-manifest", "mesh-transport-mem"]),
     // The README's first command must compile quickly.
     ("mesh-demo", &["async-nats", "lapin", "rustls", "rusqlite", "clap", "proptest"]),
     ("mesh-cli", &["mesh-testkit", "mesh-tests"]),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{env, process};
 
 use futures_util::future::try_join_all;
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, HandlerError, OutgoingEvent, ReceivedEvent, SubscribeOptions};
 use tokio::time::sleep;
 

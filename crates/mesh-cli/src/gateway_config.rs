@@ -3,8 +3,8 @@
 use std::fmt;
 use std::path::Path;
 
-use mesh_core::manifest::MAX_FILE_BYTES;
 use mesh_federation::service::GatewayConfig;
+use mesh_manifest::MAX_FILE_BYTES;
 use serde::Serialize;
 
 use crate::shell::snippet::Diagnostic;

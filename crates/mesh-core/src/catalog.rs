@@ -5,9 +5,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::manifest::ToolRef;
 use crate::name::{ModuleName, PersonName, ToolName};
 use crate::subject::Filter;
+use crate::tool::ToolRef;
 
 /// The module name under which the controller serves the catalogue. No manifest may use it.
 pub const MODULE: &str = "mesh-catalog";
@@ -42,7 +42,7 @@ pub struct CatalogRequest {
 }
 
 /// A request for a part of a *reading*: the controller's answer to a query about the running mesh.
-/// It needs an [`Inspect`](crate::manifest::Inspect) grant.
+/// It needs an `inspect` grant in the mesh file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InspectRequest {
     /// What to read.

@@ -1,31 +1,43 @@
 #![doc = include_str!("../README.md")]
 
+// The core concepts: MXURI and envelopes, the guard chain, and `Transport`.
+pub mod guard;
+pub mod mx;
+pub mod port;
+
+// Messages and storage, as the ports see them.
+pub mod message;
+pub mod store;
+
+// Naming.
 pub mod binding;
+pub mod index;
+pub mod name;
+pub mod subject;
+pub mod topology;
+
+// Access.
+pub mod credential;
+pub mod identity;
+pub mod permissions;
+
+// Messages between modules.
+pub mod dead_letter;
+pub mod event;
+pub mod provision;
+pub mod tool;
+
+// Utilities.
+pub mod json;
+mod percent;
+pub mod time;
+
+// Public only for the other crates of this workspace.
 #[doc(hidden)]
 pub mod catalog;
-pub mod credential;
 #[doc(hidden)]
 pub mod cutover;
-pub mod dead_letter;
 #[doc(hidden)]
 pub mod declaration;
-pub mod event;
-pub mod guard;
-pub mod identity;
-pub mod index;
-pub mod json;
-pub mod manifest;
-pub mod message;
-pub mod mx;
-pub mod name;
-mod percent;
-pub mod permissions;
-pub mod port;
-pub mod provision;
-pub mod store;
-pub mod subject;
 #[doc(hidden)]
 pub mod text;
-pub mod time;
-pub mod tool;
-pub mod topology;

@@ -45,7 +45,8 @@ pub fn needs_escape(c: char) -> bool {
 }
 
 /// Parses exactly `digits` lowercase hexadecimal digits.
-pub(crate) fn parse_hex(text: &str, digits: usize) -> Option<u128> {
+#[must_use]
+pub fn parse_hex(text: &str, digits: usize) -> Option<u128> {
     let valid =
         text.len() == digits && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     u128::from_str_radix(text, 16).ok().filter(|_| valid)

@@ -1,4 +1,5 @@
-//! The wire format of a tool failure: two headers and a JSON body (protocol §6).
+//! References to tools, and the wire format of a tool failure: two headers and a JSON body
+//! (protocol §6).
 //!
 //! ```
 //! use mesh_core::message::Headers;
@@ -12,13 +13,57 @@
 //! ```
 
 use std::fmt;
+use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::message::{HeaderValue, Headers, names};
+use crate::name::{ModuleName, NameError, ToolName};
 use crate::port::Reason;
+
+/// A reference to a tool, written `<module>.<tool>`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ToolRef {
+    /// The module that serves the tool.
+    pub module: ModuleName,
+    /// The tool.
+    pub tool: ToolName,
+}
+
+/// The error returned for an invalid [`ToolRef`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ToolRefError {
+    /// The `.` is missing.
+    #[error("expected <module>.<tool>")]
+    NoDot,
+    /// The module name is invalid.
+    #[error("{0}")]
+    Module(NameError),
+    /// The tool name is invalid. The offset is relative to that name.
+    #[error("{0}")]
+    Tool(NameError),
+}
+
+impl FromStr for ToolRef {
+    type Err = ToolRefError;
+
+    fn from_str(text: &str) -> Result<Self, ToolRefError> {
+        let (module, tool) = text.split_once('.').ok_or(ToolRefError::NoDot)?;
+        Ok(Self {
+            module: ModuleName::new(module).map_err(ToolRefError::Module)?,
+            tool: ToolName::new(tool).map_err(ToolRefError::Tool)?,
+        })
+    }
+}
+
+impl fmt::Display for ToolRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.module, self.tool)
+    }
+}
 
 /// Error codes returned by the runtime.
 pub mod codes {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use mesh_admin::dir::BusDir;
 use mesh_admin::secrets::prepare_dir;
 use mesh_control::controller::SqliteStore;
-use mesh_core::manifest::Bus;
+use mesh_manifest::Bus;
 
 use crate::accounts::Stores;
 use crate::controller::DATABASE;

@@ -15,12 +15,12 @@ use futures_util::future::join_all;
 use mesh_admin::monitor::Clients;
 use mesh_control::controller::NodeState;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Isolation;
 use mesh_core::port::{self, ClientDirectory, Clock as _, Connection, Operation, TransportError};
 use mesh_cutover::{
     CutoverError, FileCredentials, FileJournal, Hosts, Journal, Phase, Plan, Ports, Progress,
     Retirement, Status, StorageError, within_deadline,
 };
+use mesh_manifest::Isolation;
 use mesh_transport_util::SystemClock;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, sleep, timeout};

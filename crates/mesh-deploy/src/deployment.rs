@@ -9,10 +9,10 @@ use mesh_admin::genesis::{FloorFile, Genesis};
 use mesh_admin::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules, Protocol, ServerAddress, ServerTrust};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{AmqpBroker, BrokerTrust, Bus};
 use mesh_core::name::UserName;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
+use mesh_manifest::{AmqpBroker, BrokerTrust, Bus};
 use mesh_policy::compose::User;
 use mesh_transport_nats::CredentialProvider;
 

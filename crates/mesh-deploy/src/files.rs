@@ -6,8 +6,8 @@ use std::{env, fs};
 
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile};
 use mesh_core::subject::Filter;
+use mesh_manifest::{Diagnostic, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile};
 use mesh_policy::compose::{ComposeOptions, Composition, Source, User};
 use serde::{Deserialize, Serialize};
 

@@ -12,10 +12,11 @@
 use futures_util::future::BoxFuture;
 use mesh_admin::genesis::{Mode, ONE_ACCOUNT_WARNING};
 use mesh_admin::secrets::read_credential;
-use mesh_core::manifest::{AssignedModule, Bus, ClusterMember, DeliverySettings, Isolation, Mesh};
+use mesh_core::event::DeliverySettings;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_manifest::{AssignedModule, Bus, ClusterMember, Isolation, Mesh};
 use mesh_policy::perm::Diff;
 
 use crate::accounts::Stores;

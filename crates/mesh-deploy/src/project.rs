@@ -12,10 +12,10 @@ use mesh_admin::dir::BusDir;
 use mesh_admin::format::Format;
 use mesh_admin::secrets::{Overwrite, prepare_dir, write_private};
 use mesh_core::credential::Secret;
-pub use mesh_core::manifest::BrokerKind;
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
 use mesh_cutover::{FileJournal, Phase};
+pub use mesh_manifest::BrokerKind;
 use mesh_transport_util::SystemClock;
 
 use crate::error::{Error, ErrorKind, Result};

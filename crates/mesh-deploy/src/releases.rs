@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use mesh_admin::secrets::Identity;
 use mesh_control::controller::{Release, Releases};
-use mesh_core::manifest::{MeshFile, ModuleManifest};
 use mesh_core::name::ModuleName;
+use mesh_manifest::{MeshFile, ModuleManifest};
 
 use self::secrets::{Reference, credential_dirs};
 use crate::change::Change;

@@ -19,8 +19,8 @@ use mesh_admin::cluster::term_file;
 use mesh_admin::history::History;
 use mesh_admin::secrets::{StoredVerifier, prepare_dir};
 use mesh_core::credential::Fingerprint;
-use mesh_core::manifest::Bus;
 use mesh_core::name::UserName;
+use mesh_manifest::Bus;
 use serde::Serialize;
 
 use crate::accounts::Stores;

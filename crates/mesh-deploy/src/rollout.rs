@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use mesh_control::controller::{NodeState, NodeStatus, ReleaseStatus, Status};
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::{ModuleName, NodeName};
+use mesh_manifest::{Mesh, ModuleManifest};
 
 use crate::event::{Event, NodeOutcome};
 use crate::project::Project;

@@ -12,11 +12,11 @@ use mesh_admin::genesis::{
     self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Severity, SkippedCheck,
 };
 use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};
-use mesh_core::manifest::{Inspect, Isolation};
 use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
 use mesh_cutover::Phase;
+use mesh_manifest::{Inspect, Isolation};
 use mesh_transport_util::SystemClock;
 use serde::{Deserialize, Serialize};
 

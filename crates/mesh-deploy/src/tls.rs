@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use mesh_admin::dir::BusDir;
 use mesh_admin::secrets::{Overwrite, certificate_fingerprint, write_private};
 use mesh_core::credential::{Fingerprint, Fingerprints, Secret, ServerTrust};
-use mesh_core::manifest::Tls;
+use mesh_manifest::Tls;
 use mesh_transport_nats::Trust;
 use rcgen::{CertificateParams, KeyPair};
 use time::{Duration, OffsetDateTime};

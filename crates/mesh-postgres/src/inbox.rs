@@ -6,8 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use mesh_core::event::EventId;
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::{EventId, EventPattern};
 use mesh_core::store::DedupKey;
 use mesh_core::subject::Filter;
 use mesh_service::{Context, Event, Failure, Handler, Result};

@@ -15,7 +15,7 @@ use std::time::Duration;
 pub use database::migrate;
 use futures_util::future::BoxFuture;
 pub use inbox::{InboxHandler, Transaction, inbox};
-use mesh_core::manifest::EventLimits;
+use mesh_core::topology::EventLimits;
 use mesh_service::{Client, Extension, Service};
 pub use outbox::{Backlog, Outbox, RefusedEvent};
 use sqlx::PgPool;

@@ -9,8 +9,8 @@ use std::time::{Duration, SystemTime};
 
 use mesh_core::event::{self, EventId};
 use mesh_core::json::JsonText;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::time::Timestamp;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, HandlerContext, PublishError};
 use mesh_service::Event;
 use serde::Serialize;

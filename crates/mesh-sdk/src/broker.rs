@@ -3,14 +3,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use mesh_core::event::{DeliverySettings, EventPattern, PatternError, RetryPolicy};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{
-    DeliverySettings, EventPattern, ModuleManifest, PatternError, Provision, RetryPolicy, ToolRef,
-};
 use mesh_core::name::{EventName, ModuleName, ProvisionName};
 use mesh_core::port::{self, Connection, ErrorKind, Operation, SubscriberState, TransportError};
 use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;
+use mesh_core::tool::ToolRef;
+use mesh_manifest::{ModuleManifest, Provision};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
@@ -135,7 +135,7 @@ impl Broker {
     /// [`RetryPolicy`], and has a publish timeout of 20 s.
     ///
     /// ```
-    /// # use mesh_sdk::{Broker, BuildError, core::{manifest::ModuleManifest, port::Connection}};
+    /// # use mesh_sdk::{Broker, BuildError, core::port::Connection, manifest::ModuleManifest};
     /// # fn run(connection: Connection, manifest: ModuleManifest) -> Result<(), BuildError> {
     /// let broker = Broker::builder(connection).manifest(&manifest).concurrency(64).build()?;
     /// # Ok(()) }
@@ -435,7 +435,7 @@ impl BrokerBuilder {
     ///
     /// ```
     /// use mesh_core::identity::Principal;
-    /// use mesh_core::manifest::Mesh;
+    /// use mesh_manifest::Mesh;
     /// use mesh_sdk::{Broker, RequestError, RequestOnly};
     /// use mesh_transport_mem::InMemoryMesh;
     ///

@@ -85,7 +85,7 @@ fn path_from_env(path: Option<OsString>) -> Result<PathBuf, ConnectError> {
 /// | `mem:` | In-process ([`InMemoryMesh::listen`](mesh_transport_mem::InMemoryMesh::listen)) | `memory` |
 ///
 /// ```no_run
-/// # async fn run(manifest: &mesh_core::manifest::ModuleManifest) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn run(manifest: &mesh_manifest::ModuleManifest) -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_sdk::{Broker, connect, credential_path};
 ///
 /// let connection = connect(credential_path()?).await?;

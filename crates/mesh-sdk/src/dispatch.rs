@@ -31,8 +31,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::event::{EVENT_ID, Event};
-use mesh_core::manifest::{EventPattern, PatternError};
+use mesh_core::event::{EVENT_ID, Event, EventPattern, PatternError};
 use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{

@@ -1,9 +1,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use mesh_core::event::PatternError;
 use mesh_core::identity::Principal;
 use mesh_core::json::{JsonError, SerializeError};
-use mesh_core::manifest::PatternError;
 use mesh_core::message::{HeaderError, PublishIdError};
 use mesh_core::name::{ModuleName, NameError, ToolName};
 use mesh_core::port::{Capability, ErrorKind, TransportError};

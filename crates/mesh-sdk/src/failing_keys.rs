@@ -12,8 +12,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::event::EventId;
-use mesh_core::manifest::DeliverySettings;
+use mesh_core::event::{DeliverySettings, EventId};
 use mesh_core::subject::{Filter, Subject};
 
 use crate::keyed::Ticket;

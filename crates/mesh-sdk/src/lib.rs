@@ -45,7 +45,9 @@ pub use event::{HandlerError, ReceivedEvent};
 pub use health::{Health, SubscriptionState};
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
-pub use mesh_core::manifest::RetryPolicy;
+pub use mesh_core::event::RetryPolicy;
+/// Re-export of `mesh-manifest`, which parses manifests and mesh files.
+pub use mesh_manifest as manifest;
 /// Durable local state in SQLite. Requires the `store` feature.
 #[cfg(feature = "store")]
 pub use mesh_store as store;

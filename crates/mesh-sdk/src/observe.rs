@@ -12,12 +12,11 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mesh_core::event::{EventId, TraceContext};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{Clock, Connection, ErrorKind, Operation};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
-use mesh_core::tool::{ToolFailure, codes};
+use mesh_core::tool::{ToolFailure, ToolRef, codes};
 use mesh_core::topology::{MeshSubject, Topology};
 use metrics::{
     Counter, Histogram, Label, SharedString, Unit, counter, describe_counter, describe_gauge,

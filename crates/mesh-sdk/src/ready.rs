@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::{env, fs};
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::ToolName;
 use mesh_core::provision::GRANT_TOOL;
 use mesh_core::tool::{ToolFailure, ToolHealth, codes};
+use mesh_manifest::ModuleManifest;
 
 use crate::broker::Inner;
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use mesh_core::port::{ErrorKind, Operation, Reason, TransportError};
 use mesh_core::subject::Subject;
 use parking_lot::Mutex;

@@ -30,8 +30,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use mesh_core::event::Event;
-use mesh_core::manifest::{EventPattern, PatternError, RetryPolicy};
+use mesh_core::event::{Event, EventPattern, PatternError, RetryPolicy};
 use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,

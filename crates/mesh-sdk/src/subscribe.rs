@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use mesh_core::manifest::{DeliverySettings, EventPattern};
+use mesh_core::event::{DeliverySettings, EventPattern};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Capability, ConsumeOptions, Operation};
 use mesh_core::subject::Filter;

@@ -36,7 +36,7 @@ pub struct SubscribeOptions {
 
 impl SubscribeOptions {
     /// Selects the events that match `pattern`. They are handled concurrently, in no particular
-    /// order. The pattern has the same [syntax](mesh_core::manifest::EventPattern) as in a manifest.
+    /// order. The pattern has the same [syntax](mesh_core::event::EventPattern) as in a manifest.
     #[must_use]
     pub fn new(pattern: Filter) -> Self {
         Self { pattern, key_fn: None }

@@ -3,8 +3,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use mesh_core::event::EventId;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::EventName;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, OutgoingEvent, Published, RequestError, ToolRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

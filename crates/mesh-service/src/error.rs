@@ -3,10 +3,10 @@
 use std::time::Duration;
 use std::{fmt, io, iter};
 
-use mesh_core::manifest::Diagnostics;
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::text::{Printable, error_chain};
 use mesh_core::tool::{ToolFailure, codes};
+use mesh_manifest::Diagnostics;
 use mesh_sdk::provision::{OpenProvisionsError, ProvideError};
 use mesh_sdk::{BuildError, HandleError, HandlerError, PublishError, RequestError, SubscribeError};
 use tower::BoxError;

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use mesh_core::event::DeliverySettings;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{DEFAULT_TIMEOUT, DeliverySettings, ModuleManifest};
+use mesh_manifest::{DEFAULT_TIMEOUT, ModuleManifest};
 use serde_json::{Value, json};
 
 use crate::error::Error;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::manifest::DEFAULT_TIMEOUT;
+use mesh_manifest::DEFAULT_TIMEOUT;
 
 /// The payload of an event. It needs `Serialize` to be published, and `Deserialize` to be handled.
 ///

@@ -8,8 +8,8 @@ use std::{fmt, fs};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::store::DedupStore;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::provision::{ProvideError, Provider, Provisioner};
 use mesh_sdk::{Broker, BrokerBuilder, ReceivedEvent, RetryPolicy};
 use serde::Serialize;
@@ -315,7 +315,7 @@ impl<S: Send + Sync + 'static> Service<S> {
     }
 
     /// Limits the unsettled events, including those that wait for a [retry](Self::retry), to between
-    /// 1 and 10,000. The [default](mesh_core::manifest::DeliverySettings::max_in_flight) depends on
+    /// 1 and 10,000. The [default](mesh_core::event::DeliverySettings::max_in_flight) depends on
     /// the broker.
     ///
     /// ```

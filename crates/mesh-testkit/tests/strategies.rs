@@ -1,7 +1,7 @@
 //! Generated fault plans, and the distributions that other property tests rely on.
 
-use mesh_core::manifest::Mesh;
 use mesh_core::mx::Envelope;
+use mesh_manifest::Mesh;
 use mesh_testkit::faults::Plan;
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;

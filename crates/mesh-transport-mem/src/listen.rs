@@ -37,7 +37,7 @@ impl InMemoryMesh {
     ///
     /// ```
     /// use mesh_core::credential::Credential;
-    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_manifest::{Mesh, ModuleManifest};
     /// use mesh_transport_mem::InMemoryMesh;
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -98,7 +98,7 @@ pub fn connect(credential: &Credential) -> Result<Connection, TransportError> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_core::manifest::{Mesh, ModuleManifest};
+    use mesh_manifest::{Mesh, ModuleManifest};
 
     use super::*;
 

@@ -2,12 +2,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
 use mesh_core::name::{InstanceName, ModuleName, NodeName};
 use mesh_core::permissions::{AnnotatedPermissions, Permissions};
 use mesh_core::port::{Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::subject::SubjectError;
 use mesh_core::topology::Account;
+use mesh_manifest::Mesh;
 use mesh_transport_util::SystemClock;
 use parking_lot::RwLock;
 
@@ -23,7 +23,7 @@ use crate::users::{User, UserAccess, Users};
 /// production.
 ///
 /// ```
-/// use mesh_core::manifest::{Mesh, ModuleManifest};
+/// use mesh_manifest::{Mesh, ModuleManifest};
 /// use mesh_core::message::Message;
 /// use mesh_core::subject::Subject;
 /// use mesh_transport_mem::InMemoryMesh;
@@ -99,7 +99,7 @@ impl InMemoryMesh {
     ///
     /// ```
     /// use mesh_core::identity::Principal;
-    /// use mesh_core::manifest::Mesh;
+    /// use mesh_manifest::Mesh;
     /// use mesh_core::permissions::Permissions;
     /// use mesh_core::topology::Account;
     /// use mesh_transport_mem::{InMemoryMesh, User};

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Isolation, Mesh};
 use mesh_core::permissions::Permissions;
 use mesh_core::subject::SubjectError;
 use mesh_core::topology::Account;
+use mesh_manifest::{Isolation, Mesh};
 
 /// How a client logged in to a mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]

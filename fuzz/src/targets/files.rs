@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use mesh_admin::conf::Conf;
 use mesh_core::guard::HashSecret;
-use mesh_core::manifest::{Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest, ToolRef};
+use mesh_core::tool::ToolRef;
 use mesh_federation::service::GatewayConfig;
+use mesh_manifest::{Diagnostic, FileKind, Mesh, MeshFile, ModuleManifest};
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_policy::compose::{
     ComposeError, ComposeOptions, Composition, ServerOverrides, Source, Verifier,

@@ -1,9 +1,8 @@
 //! Names of all kinds, and other short identifiers.
 
 use mesh_core::credential::{ControllerKey, Fingerprint};
-use mesh_core::event::{EventId, TraceParent, decode_header, encode_header};
+use mesh_core::event::{EventId, EventPattern, TraceParent, decode_header, encode_header};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, ToolRef};
 use mesh_core::message::{HeaderName, HeaderValue, PublishId};
 use mesh_core::mx::escape;
 use mesh_core::name::{
@@ -14,6 +13,7 @@ use mesh_core::port::{QueueGroup, Reason};
 use mesh_core::store::{BucketName, StoreKey};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
+use mesh_core::tool::ToolRef;
 use mesh_core::topology::{AmqpQueue, BucketAddress, ConsumerRef, SeatAddress, StreamName};
 use mesh_federation::lease::LeaseId;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 use std::{env, fs};
 
 use mesh_core::credential::Credential;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::Connection;
 use mesh_core::tool::ToolFailure;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::store::{Store, StoreOptions};
 use mesh_sdk::{
     Broker, CredentialProvider, HandlerError, Handlers, OutgoingEvent, PublishError, ReceivedEvent,

@@ -1,9 +1,9 @@
 //! The mesh file and module manifests of the fixture.
 
-use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::{RealmName, TokenId};
 use mesh_core::permissions::Permissions;
+use mesh_manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_policy::compose::{ComposeOptions, Composition, Gateway, Source};
 use mesh_testkit::fixtures::module;
 

@@ -7,10 +7,10 @@ use futures_util::future::join_all;
 use mesh_admin::monitor::{Clients, Monitor};
 use mesh_admin::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint};
-use mesh_core::manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::ClientDirectory as _;
 use mesh_core::time::Timestamp;
+use mesh_manifest::{Bus, ONE_ACCOUNT_SENTENCE};
 use mesh_policy::compose::{
     Account, Accounts, ComposeError, ComposeOptions, Composition, ServerOverrides, Source,
     Verifier, Verifiers as _,

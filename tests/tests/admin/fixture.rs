@@ -14,9 +14,9 @@ use mesh_admin::supervisor::{
     Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor,
 };
 use mesh_core::credential::{Credential, Fingerprint};
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_testkit::fixtures::{consumer, message, permissions, person};
 use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawNats, User, find_program};

@@ -7,7 +7,6 @@ use std::time::Duration;
 use mesh_admin::genesis::{FloorFile, Genesis, Mode, Pending, Report, Status};
 use mesh_admin::maintenance::Maintenance;
 use mesh_core::dead_letter::{DeadLetter, FailureRecord};
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
@@ -16,6 +15,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::StreamName::{Advisories, Events, EventsDead};
 use mesh_core::topology::{StreamName, StreamSpec, Topology};
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{
     consumer, consumer_spec, controller, filter, message, module_name, node, with_stream,

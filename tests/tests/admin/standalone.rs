@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mesh_admin::standalone::{self, Discard, Error, Registration};
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, Connection, DriftMode};
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::Endpoint;
 use mesh_testkit::fixtures::consumer;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};

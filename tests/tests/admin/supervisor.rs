@@ -10,9 +10,9 @@ use mesh_admin::conf::Conf;
 use mesh_admin::digest::Digest;
 use mesh_admin::dir::{BusDir, Outcome};
 use mesh_admin::supervisor::{Command, ExitStatus, StartError};
-use mesh_core::manifest::Bus;
 use mesh_core::permissions::{ReplyMode, ResponseBudget};
 use mesh_core::port::Clock as _;
+use mesh_manifest::Bus;
 use mesh_tests::servers::nats::{Layout, RawNats};
 
 use crate::fixture::*;

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 
 use mesh_admin::dead_letters::{self, Selection};
 use mesh_admin::standalone::{self, Discard, Registration};
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::Reason;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::Endpoint;
 use mesh_tests::amqp::{TIMEOUT, account, ack, append, consume, events_of, receive};
 use mesh_tests::servers::Port;

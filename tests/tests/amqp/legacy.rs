@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use mesh_core::credential::{Credential, LegacyModules};
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, ReceivedEvent, ToolCall};
 use mesh_tests::amqp::*;
 use mesh_tests::servers::install::find_python;

@@ -1,7 +1,7 @@
 //! Attempts to deny service to other users by exhausting shared resources.
 
-use mesh_core::manifest::ServerLimits;
 use mesh_core::topology::StreamName;
+use mesh_manifest::ServerLimits;
 use mesh_testkit::fixtures::with_stream;
 use mesh_tests::servers::nats::RawNats;
 use serde_json::Value;

@@ -7,8 +7,8 @@ use mesh_control::controller::{
     Controller, Deployment, Desired, Link, PortError, Ports, Routing, SqliteStore,
 };
 use mesh_core::catalog::SUBJECT;
-use mesh_core::manifest::{Inspect, Mesh, MeshFile};
 use mesh_core::name::TokenId;
+use mesh_manifest::{Inspect, Mesh, MeshFile};
 use mesh_tests::servers::nats::RawNats;
 use serde_json::{Value, json};
 use tokio::time::timeout;

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use mesh_core::credential::Login;
 use mesh_core::guard::{Mode, Now};
-use mesh_core::manifest::Mesh;
 use mesh_core::mx::{Address, Envelope, MailboxKind, MsgType, MxPath, Party, Shard};
 use mesh_core::name::InstanceName;
 use mesh_core::port::Clock;
@@ -16,6 +15,7 @@ use mesh_federation::lease::{
 };
 use mesh_federation::session::{SessionDirectory, SessionError, SessionLimits};
 use mesh_federation::{OsRandom, SharedReplayGuard, SharedReplayOptions};
+use mesh_manifest::Mesh;
 use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_testkit::fixtures::node;
 use mesh_tests::harness::nats::plain_endpoint;

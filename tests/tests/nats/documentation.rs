@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mesh_core::credential::Credential;
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_sdk::{Broker, RequestError};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer, ServerPaths};

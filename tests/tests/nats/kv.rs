@@ -9,7 +9,6 @@ use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_conformance::adapter::suite::{Outcome, StartError};
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
 use mesh_core::mx::{MailboxKind, Shard};
 use mesh_core::name::{InstanceName, RealmName};
 use mesh_core::permissions::Permissions;
@@ -17,6 +16,7 @@ use mesh_core::store::{
     BucketName, Change, KeyValue, Precondition, RemoveOutcome, StoreError, StoreErrorKind,
     StoreKey, WriteOutcome,
 };
+use mesh_manifest::Mesh;
 use mesh_testkit::fixtures::node;
 use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::schedule::{self, Weight};

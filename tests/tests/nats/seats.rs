@@ -1,7 +1,7 @@
 //! Seat ownership.
 
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::SeatName;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_tests::servers::nats::{Layout, MeshServer};
 use mesh_transport_nats::{Endpoint, NatsOptions, NatsSeats, ReleaseOutcome, TakeOutcome};
 

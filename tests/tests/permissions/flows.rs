@@ -3,11 +3,11 @@
 use mesh_core::catalog;
 use mesh_core::dead_letter::FailureRecord;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Access, AssignedModule};
 use mesh_core::name::{ConsumerName, NodeName, ToolName};
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
+use mesh_manifest::{Access, AssignedModule};
 use mesh_policy::compose::{Account, Composition, User};
 
 /// An operation that a user must be able to perform.

@@ -151,7 +151,7 @@ fn check_deny_rule(composition: &Composition, user: &User, denied: &Rule) {
     };
     let without_denials = Rules::allow(permissions.publish.allowed().iter().cloned());
     let access = composition.mesh().people().find(|(person, _)| *person == name).unwrap().1;
-    let is_administrator = *access == mesh_core::manifest::Access::Administrator;
+    let is_administrator = *access == mesh_manifest::Access::Administrator;
     assert_eq!(without_denials.permits(&subject), is_administrator, "{}: {denied:?}", user.name());
 }
 

@@ -4,10 +4,10 @@
 use async_trait::async_trait;
 use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Isolation;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode, TransportError};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
+use mesh_manifest::Isolation;
 use mesh_policy::compose;
 use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};

@@ -11,8 +11,8 @@ mod test_mesh;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::Connection;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_postgres::Outbox;
 use mesh_sdk::ReceivedEvent;
 use mesh_sdk::memory::InMemoryMesh;

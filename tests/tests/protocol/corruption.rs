@@ -4,11 +4,11 @@ use bytes::Bytes;
 use mesh_core::credential::{BrokerUrl, Document, EnrolmentToken};
 use mesh_core::event::Event;
 use mesh_core::json::RawJson;
-use mesh_core::manifest::{MeshFile, ModuleManifest};
 use mesh_core::mx::{
     DEFAULT_MAX_BYTES, Decoded, InternalRequest, MxUri, Topic, decode, decode_reply, principal_key,
 };
 use mesh_core::provision::GrantRequest;
+use mesh_manifest::{MeshFile, ModuleManifest};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{DiagnosticKind, Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_core::name::{EventName, ModuleName};
+use mesh_core::tool::ToolRef;
+use mesh_manifest::{DiagnosticKind, Mesh, MeshFile, ModuleManifest};
 use serde_json::Value;
 
 fn root() -> PathBuf {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::manifest::{Access, MeshFile, ModuleManifest};
+use mesh_manifest::{Access, MeshFile, ModuleManifest};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 use toml::{Table, Value};

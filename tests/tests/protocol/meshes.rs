@@ -1,15 +1,16 @@
 //! Topology and permissions of generated meshes.
 
 use mesh_core::identity::{Instance, Principal, Responder};
-use mesh_core::manifest::{AssignedModule, Mesh, Severity, ToolRef};
 use mesh_core::name::{ConsumerName, EventName, ModuleName, ToolName};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::QueueGroup;
 use mesh_core::provision::{GRANT_TOOL, WITHDRAW_TOOL};
 use mesh_core::subject::{Filter, Subject, overlaps};
+use mesh_core::tool::ToolRef;
 use mesh_core::topology::{
     AckAddress, ConsumerRef, DeliverySubject, Inbox, MeshSubject, PullSubjects, StreamName,
 };
+use mesh_manifest::{AssignedModule, Mesh, Severity};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 

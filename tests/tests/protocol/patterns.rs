@@ -1,7 +1,7 @@
 //! Compares NATS subject filters, AMQP binding patterns and manifest event patterns.
 
 use mesh_core::binding::BindingPattern;
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use mesh_core::subject::{Subject, normalise, overlaps};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::provision::{GrantRequest, ProvisionKey, WithdrawRequest};
 use mesh_core::tool::ToolFailure;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::provision::{
     GrantContext, GrantStore, MemoryGrantStore, Provider, Provisioner, ProvisioningClient,
 };

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use mesh_core::credential::Credential;
-use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
 use mesh_core::topology::Topology;
+use mesh_manifest::Mesh;
 use mesh_sdk::memory::{InMemoryMesh, Listener};
 use mesh_sdk::{Broker, BrokerBuilder};
 use mesh_testkit::fixtures::{controller, module_name, node};

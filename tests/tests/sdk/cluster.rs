@@ -9,10 +9,10 @@ use mesh_admin::dead_letters::{self, Selection};
 use mesh_admin::genesis::FloorFile;
 use mesh_admin::maintenance::Maintenance;
 use mesh_core::credential::Credential;
-use mesh_core::manifest::Mesh;
 use mesh_core::port::{Administration, Connection, DriftMode, ErrorKind, ReplicaGroup};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::{StreamName, Topology};
+use mesh_manifest::Mesh;
 use mesh_sdk::{
     Broker, HandlerError, MemoryDedupStore, PublishError, ReceivedEvent, SubscribeOptions,
     ToolRequest,

@@ -32,7 +32,7 @@ mod wire;
 
 use std::process::Command;
 
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 
 const MAIL: &str = r#"
 name = "mail"

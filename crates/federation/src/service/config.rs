@@ -12,10 +12,10 @@ use mesh_core::credential::redact_url;
 use mesh_core::guard::{
     self, GuardConfig, HashSecret, Inbound, Mode, PolicyDecision, PrefixDeny, RateLimits, Stage,
 };
-use mesh_core::manifest::from_toml;
 use mesh_core::mx::Profile;
 use mesh_core::name::RealmName;
 use mesh_core::time::parse_duration;
+use mesh_manifest::from_toml;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use thiserror::Error;

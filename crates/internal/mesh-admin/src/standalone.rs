@@ -14,8 +14,8 @@ use std::time::Duration;
 use futures_util::future::{join3, ready};
 use futures_util::stream::select_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
+use mesh_core::event::EventPattern;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, EventName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
@@ -27,6 +27,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{
     ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, StreamName, Topology,
 };
+use mesh_manifest::ModuleManifest;
 
 use crate::genesis::floors::Log;
 use crate::genesis::{Alarm, AlarmKind, Cause, Genesis, GenesisError, Status};

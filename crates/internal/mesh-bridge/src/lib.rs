@@ -14,8 +14,8 @@ use std::time::Duration;
 
 pub use config::{Config, ConfigError};
 use futures_util::future::join_all;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::TransportError;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint};
 use mesh_service::internal::{Connections, IfUnavailable, connect_without_store};
 use tokio::sync::watch;

@@ -13,10 +13,10 @@ use mesh_admin::format::{Format, UnsupportedFormat};
 use mesh_admin::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
-use mesh_core::manifest::{Artefact, Run, SdkCapability};
 use mesh_core::message::{HeaderValue, Message, names};
 use mesh_core::name::{ModuleName, NodeName, ProvisionName, SdkName, TokenId};
 use mesh_core::subject::Subject;
+use mesh_manifest::{Artefact, Run, SdkCapability};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

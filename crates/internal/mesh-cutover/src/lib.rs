@@ -35,11 +35,11 @@ use journal::Record;
 pub use journal::{Journal, JournalError, MemoryJournal, Phase};
 use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
 use mesh_core::port::{
     Administration, BrokerAccounts, ClientDirectory, Clock, Connection, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use mesh_manifest::Mesh;
 pub use report::*;
 pub use retire::retire;
 pub use wait::within_deadline;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use mesh_admin::genesis::{Genesis, Mode};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{BrokerKind, Sdk, SyncInterval};
 use mesh_core::port::QueueInfo;
 use mesh_core::topology::{AmqpExchange, ConsumerSpec, StreamName, Topology, is_lavinmq};
+use mesh_manifest::{BrokerKind, Sdk, SyncInterval};
 
 use crate::observation::Observation;
 use crate::{

@@ -2,8 +2,8 @@
 //!
 //! It is written as TOML and then parsed, so code and files are validated by the same rules.
 
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::ModuleName;
+use mesh_manifest::ModuleManifest;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;

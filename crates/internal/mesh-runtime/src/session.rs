@@ -7,11 +7,12 @@ use std::time::Duration;
 use std::{env, fs};
 
 use futures_util::future::BoxFuture;
-use mesh_core::event::EventId;
+use mesh_core::event::{EventId, EventPattern};
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, ModuleManifest, ToolRef};
 use mesh_core::name::{EventName, ToolName};
 use mesh_core::port::{Connection, ErrorKind};
+use mesh_core::tool::ToolRef;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{
     Broker, HandlerContext, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState,
     ToolRequest,

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::event::TraceContext;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::tool::ToolFailure;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, OutgoingEvent, RequestError};
 use mesh_transport_mem::InMemoryMesh;
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use mesh_core::manifest::EventLimits;
+use mesh_core::topology::EventLimits;
 
 /// Options for [`Store::open`](crate::Store::open).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use mesh_core::catalog;
-use mesh_core::manifest::ToolRef;
 use mesh_core::port::ErrorKind;
-use mesh_core::tool::ToolFailure;
+use mesh_core::tool::{ToolFailure, ToolRef};
 use mesh_deploy::error_chain;
 use mesh_sdk::RequestError;
 use serde::Serialize;

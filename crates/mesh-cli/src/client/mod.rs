@@ -16,9 +16,9 @@ use mesh_core::catalog::{
     self, CatalogEntry, CatalogPage, CatalogRequest, InspectRequest, ReadingPart,
 };
 use mesh_core::identity::Principal;
-use mesh_core::manifest::ToolRef;
 use mesh_core::name::PersonName;
 use mesh_core::port::Connection;
+use mesh_core::tool::ToolRef;
 use mesh_sdk::{Broker, RequestError, RequestOnly, ToolRequest};
 pub(crate) use select::{ClientArgs, Role};
 use serde_json::value::RawValue;

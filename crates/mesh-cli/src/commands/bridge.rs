@@ -6,8 +6,8 @@ use std::{env, fmt};
 
 use clap::Args;
 use mesh_bridge::{Bridge, Config, ConfigError, Error};
-use mesh_core::manifest::{MAX_FILE_BYTES, ModuleManifest};
 use mesh_deploy::error_chain;
+use mesh_manifest::{MAX_FILE_BYTES, ModuleManifest};
 use mesh_sdk::{BuildError, Endpoint};
 use serde::Serialize;
 

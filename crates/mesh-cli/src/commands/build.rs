@@ -8,9 +8,9 @@ use clap::{Args, Subcommand};
 use mesh_control::controller::{Build, NewBuild};
 use mesh_control::messages::SdkUsage;
 use mesh_core::credential::redact_url;
-use mesh_core::manifest::{Diagnostic, MAX_FILE_BYTES, ModuleManifest};
 use mesh_core::text::Printable;
 use mesh_deploy::ControllerClient;
+use mesh_manifest::{Diagnostic, MAX_FILE_BYTES, ModuleManifest};
 use serde::Serialize;
 
 use crate::args::MeshArgs;

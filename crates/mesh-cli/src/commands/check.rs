@@ -6,11 +6,11 @@ use std::{fmt, fs, io};
 
 use clap::Args;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{
+use mesh_core::name::{ModuleName, NodeName};
+use mesh_manifest::{
     Diagnostic, DiagnosticKind, Diagnostics, FileKind, MAX_FILE_BYTES, Mesh, MeshFile,
     ModuleManifest, SchemaError, Severity,
 };
-use mesh_core::name::{ModuleName, NodeName};
 use mesh_policy::compose::{ComposeOptions, Composition};
 use serde::Serialize;
 

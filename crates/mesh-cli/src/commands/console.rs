@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use mesh_admin::{dead_letters, standalone};
-use mesh_core::manifest::Inspect;
 use mesh_core::port::{Capability, Connection};
 use mesh_deploy::inspection::{Overview, Query};
+use mesh_manifest::Inspect;
 use mesh_policy::graph::Flows;
 use serde_json::{Value, json};
 

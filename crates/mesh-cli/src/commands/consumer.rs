@@ -4,7 +4,7 @@ use std::fmt;
 
 use clap::{Args, Subcommand};
 use mesh_admin::standalone::{Discard, remove_consumer, remove_pattern};
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use mesh_core::name::{ModuleName, NameError};
 use mesh_core::port::Capability;
 use serde::Serialize;

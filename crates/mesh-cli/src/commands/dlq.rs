@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use mesh_admin::dead_letters::{self, Entry, Group, Groups, Refusal, ScanError, Selection};
 use mesh_admin::standalone;
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;

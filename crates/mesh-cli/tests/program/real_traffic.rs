@@ -4,10 +4,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, DriftMode};
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RequestError, ToolCall};
 use mesh_tests::harness::nats::forward_dead_letters;
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawMessage, RawNats, User};

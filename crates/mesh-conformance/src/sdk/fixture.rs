@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::manifest::SdkCapability;
+use mesh_manifest::SdkCapability;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 

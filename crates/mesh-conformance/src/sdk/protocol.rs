@@ -2,7 +2,7 @@
 //!
 //! Each `body` is JSON text in a string, so that its bytes are preserved.
 
-use mesh_core::manifest::SdkCapability;
+use mesh_manifest::SdkCapability;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

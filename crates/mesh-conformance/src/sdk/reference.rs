@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use std::{env, fs, future};
 
+use mesh_manifest::{BUILT_IN_SDK, ModuleManifest, SdkCapability};
 use mesh_sdk::core::event::EventId;
 use mesh_sdk::core::identity::Principal;
-use mesh_sdk::core::manifest::{BUILT_IN_SDK, ModuleManifest, SdkCapability};
 use mesh_sdk::core::provision::ProvisionKey;
 use mesh_sdk::core::tool::ToolFailure;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use mesh_core::manifest::{BrokerKind, Sdk, SdkCapability};
 use mesh_core::name::SdkName;
+use mesh_manifest::{BrokerKind, Sdk, SdkCapability};
 use serde::Serialize;
 
 /// The result of a run. `Display` shows each failure, a summary and the entry for the mesh file.

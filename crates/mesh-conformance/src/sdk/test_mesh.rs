@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-pub use mesh_core::manifest::BrokerKind;
 use mesh_core::name::NodeName;
+pub use mesh_manifest::BrokerKind;
 
 /// The manifest of the driver's module.
 pub(crate) const SAMPLE_MANIFEST: &str = include_str!("../../fixtures/mesh/sample.toml");

@@ -1,4 +1,5 @@
-//! The event wire format (protocol §3).
+//! Events (protocol §3): their wire format, the [patterns](EventPattern) that select them, and the
+//! [settings](DeliverySettings) of their delivery.
 //!
 //! In header mode, the default, the metadata is in headers (`x-event-id`, `x-source`, …) and the
 //! body is the emitter's exact data. In structured mode, the body is a JSON object that holds both
@@ -23,7 +24,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod delivery;
 mod headers;
+mod pattern;
 mod trace;
 
 #[cfg(test)]
@@ -41,10 +44,12 @@ use crate::name::{ModuleName, NodeName};
 use crate::text::impl_text;
 use crate::time::{Timestamp, TimestampError};
 
+pub use delivery::{DeliverySettings, RetryPolicy};
 pub use headers::{
     BAGGAGE, CAUSATION_ID, CONTENT_TYPE, EVENT_ID, ExtraHeaderError, ExtraHeaders, JSON, NODE,
     SCHEMA, SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
 };
+pub use pattern::{EventPattern, PatternError};
 pub use trace::{TraceContext, TraceParent, TraceParentError};
 
 /// An event's metadata and data. The event name is part of the subject.

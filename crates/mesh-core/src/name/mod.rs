@@ -246,7 +246,7 @@ impl TokenId {
 
 impl SeatName {
     /// The names of all seats.
-    pub(crate) const KNOWN: &[&str] = &["mesh-broker"];
+    pub const KNOWN: &[&str] = &["mesh-broker"];
 
     /// Returns `mesh-broker`, the seat of the module that runs the bus.
     #[must_use]
@@ -447,6 +447,14 @@ pub struct NameError {
     pub context: &'static str,
     /// The kind of error.
     pub kind: NameErrorKind,
+}
+
+impl NameError {
+    /// Creates an error for a rule that the name's own type does not check.
+    #[must_use]
+    pub fn new(context: &'static str, kind: NameErrorKind) -> Self {
+        Self { context, kind }
+    }
 }
 
 /// The kinds of [`NameError`].

@@ -59,7 +59,7 @@ impl Permissions {
     ///
     /// # Errors
     /// Returns `TooLong` if a subject built from the names would exceed the maximum subject length.
-    pub(crate) fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
+    pub fn for_host(node: &NodeName) -> Result<Self, SubjectError> {
         Ok(AnnotatedPermissions::for_host(node)?.permissions())
     }
 

@@ -39,8 +39,10 @@ pub use nats::{
     AckAddress, AckMetadata, AckPrefix, Advisory, AdvisoryKind, BucketAddress, Export,
     PullSubjects, SeatAddress,
 };
+#[doc(hidden)]
+pub use streams::ModuleConsumers;
 pub use streams::{
-    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, Retention, StreamName, StreamSpec,
-    Topology,
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, EventLimits, Retention, StreamName,
+    StreamSpec, Topology,
 };
 pub use subject::{MeshSubject, MeshSubjectError};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::dead_letter::FailureRecord;
-use crate::manifest::{EventLimits, EventPattern, Mesh};
+use crate::event::EventPattern;
 use crate::name::{ConsumerName, ModuleName, NodeName};
 use crate::subject::{Filter, SubjectError, normalise};
 use crate::text::impl_display;
@@ -27,6 +27,22 @@ pub struct Topology {
     streams: Vec<StreamSpec>,
     consumers: Vec<ConsumerSpec>,
     start_times: BTreeMap<ConsumerName, Timestamp>,
+}
+
+/// The event consumers of one module, for [`Topology::for_mesh`].
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ModuleConsumers<'a> {
+    /// One name for each node, or the name that the nodes share.
+    pub names: Vec<ConsumerName>,
+    /// The events that the module consumes.
+    pub consumes: &'a [EventPattern],
+    /// See [`ConsumerSpec::config`].
+    pub config: ConsumerConfig,
+    /// See [`ConsumerSpec::legacy`].
+    pub legacy: bool,
+    /// See [`Topology::start_time`].
+    pub start_from: Option<Timestamp>,
 }
 
 impl Topology {
@@ -94,19 +110,25 @@ impl Topology {
         }
     }
 
-    /// Returns the default streams with the consumers of `mesh`, in linear time.
-    pub(crate) fn for_mesh(mesh: &Mesh) -> Result<Self, SubjectError> {
-        let legacy = mesh.file().legacy_modules();
+    /// Returns the default streams with the consumers of `nodes` and of `modules`, in that order and
+    /// in linear time. All consumers must have different names.
+    ///
+    /// # Errors
+    /// Fails like [`with_module`](Self::with_module).
+    #[doc(hidden)]
+    pub fn for_mesh<'a>(
+        nodes: &[NodeName],
+        modules: impl IntoIterator<Item = ModuleConsumers<'a>>,
+    ) -> Result<Self, SubjectError> {
         let mut topology = Self::new();
-        topology.consumers.extend(mesh.nodes().iter().map(Self::node_consumer));
-        for module in mesh.modules() {
-            let filters = EventPattern::minimal_filters(&module.manifest.consumes);
-            for name in module.consumers() {
+        topology.consumers.extend(nodes.iter().map(Self::node_consumer));
+        for module in modules {
+            let filters = EventPattern::minimal_filters(module.consumes);
+            for name in module.names {
                 topology.start_times.extend(module.start_from.map(|time| (name.clone(), time)));
-                if let Some(mut consumer) = Self::event_consumer(name, &filters)? {
-                    consumer.config = module.manifest.delivery.consumer_config();
-                    consumer.legacy = legacy.contains(&module.manifest.name);
-                    topology.consumers.push(consumer);
+                if let Some(consumer) = Self::event_consumer(name, &filters)? {
+                    let ModuleConsumers { config, legacy, .. } = module;
+                    topology.consumers.push(ConsumerSpec { config, legacy, ..consumer });
                 }
             }
         }
@@ -449,6 +471,41 @@ impl StreamSpec {
             // nats-server rejects a window that is longer than the maximum age.
             deduplication_window: DEDUPLICATION_WINDOW.min(limits.max_age),
             ..self
+        }
+    }
+}
+
+/// The limits of the EVENTS stream (protocol §2).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EventLimits {
+    /// The stream size in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 1 GiB. A full
+    /// stream rejects new events. The server's `file_store` must cover all streams together.
+    pub max_bytes: u64,
+    /// The age at which an event is deleted, even if a consumer has not received it. From 1 s to
+    /// [`MAX_AGE`](Self::MAX_AGE). Default: the maximum, because `max_bytes` limits the disk.
+    pub max_age: Duration,
+    /// The number of stored events per subject, above which new events on that subject are
+    /// rejected. Default: 250,000. It has no effect on RabbitMQ.
+    pub max_messages_per_subject: u64,
+    /// Whether publishers may send batches, on a bus where that is faster. Default: `true`.
+    pub batches: bool,
+}
+
+impl EventLimits {
+    /// The minimum stream size, which holds several dozen of the largest events.
+    pub const MIN_BYTES: u64 = 64 * 1024 * 1024;
+    /// The upper limit of the maximum age: 90 days.
+    pub const MAX_AGE: Duration = Duration::from_secs(90 * 24 * 60 * 60);
+}
+
+impl Default for EventLimits {
+    fn default() -> Self {
+        Self {
+            max_bytes: 1024 * 1024 * 1024,
+            max_age: Self::MAX_AGE,
+            max_messages_per_subject: 250_000,
+            batches: true,
         }
     }
 }

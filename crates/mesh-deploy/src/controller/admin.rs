@@ -17,9 +17,9 @@ use mesh_control::controller::{
 };
 use mesh_control::messages::{Membership, NodeKeys};
 use mesh_control::signed::VerifyingKey;
-use mesh_core::manifest::Inspect;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_cutover::{Hosts, StorageError};
+use mesh_manifest::Inspect;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};

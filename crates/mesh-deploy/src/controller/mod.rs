@@ -11,9 +11,9 @@ use std::time::Duration;
 use mesh_admin::genesis::FloorFile;
 use mesh_admin::maintenance::Maintenance;
 use mesh_control::controller::{Controller, Link, Ports, SqliteStore};
-use mesh_core::manifest::Isolation;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
+use mesh_manifest::Isolation;
 use mesh_transport_amqp::{AmqpOptions, CredentialProvider};
 
 use self::desired::DesiredFiles;

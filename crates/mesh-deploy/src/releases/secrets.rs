@@ -7,8 +7,8 @@ use std::{env, fs, io};
 use mesh_admin::secrets::{Identity, decrypt, encrypt};
 use mesh_control::controller::Release;
 use mesh_core::credential::Secret;
-use mesh_core::manifest::{MeshFile, SecretSource};
 use mesh_core::name::ModuleName;
+use mesh_manifest::{MeshFile, SecretSource};
 
 use crate::change::Change;
 use crate::error::{Error, ErrorKind, Result};

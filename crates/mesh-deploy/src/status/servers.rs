@@ -10,7 +10,7 @@ use mesh_admin::digest::Digest;
 use mesh_admin::dir::{BusDir, FileError, Outcome, ReloadReport};
 use mesh_admin::genesis::{Alarm, AlarmKind as Kind};
 use mesh_admin::monitor::{Disk, Health, Monitor, Varz};
-use mesh_core::manifest::{Bus, Isolation};
+use mesh_manifest::{Bus, Isolation};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 

@@ -4,9 +4,9 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::ProvisionName;
 use mesh_core::provision::{GrantedCredential, Handover, MAX_HANDOVER_BYTES, ProvisionKey};
+use mesh_manifest::ModuleManifest;
 use serde::de::DeserializeOwned;
 
 use super::{OpenProvisionsError, ReadProvisionError, decode};

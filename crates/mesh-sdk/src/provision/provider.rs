@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::Provision;
 use mesh_core::name::ToolName;
 use mesh_core::port::{self, Clock};
 use mesh_core::provision::{
@@ -13,6 +12,7 @@ use mesh_core::provision::{
     WITHDRAW_TOOL, WithdrawRequest,
 };
 use mesh_core::tool::{ToolFailure, codes};
+use mesh_manifest::Provision;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -13,7 +13,7 @@ async fn timeout_is_a_failure_and_shows_in_health() {
     let fixture = Fixture::new().await;
     let manifest = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\n\
         [delivery]\nmax_attempts = 2\nhandler_timeout = '5s'";
-    let manifest = mesh_core::manifest::ModuleManifest::parse("audit.toml", manifest).unwrap();
+    let manifest = mesh_manifest::ModuleManifest::parse("audit.toml", manifest).unwrap();
     let audit = fixture.audit().manifest(&manifest).build().unwrap();
     let runs = listen(&audit, "mail.sent", attempt, hang).await;
     fixture.publish(()).await;

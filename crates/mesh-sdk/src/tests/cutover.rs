@@ -1,9 +1,9 @@
 //! Rules of the connection decorator that a complete cutover does not exercise.
 
 use mesh_core::cutover::{UserPhase, marker, marker_subject};
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::port::{AckKind, ConsumeOptions};
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom};
+use mesh_manifest::ModuleManifest;
 use mesh_testkit::fixtures::permissions;
 
 use super::*;

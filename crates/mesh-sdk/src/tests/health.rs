@@ -152,7 +152,7 @@ async fn standby_with_a_backlog_is_ready_once_it_has_every_handler_of_its_manife
 
     let manifest = "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']
         tools = [{ name = 'count', description = 'Counts.' }]";
-    let manifest = mesh_core::manifest::ModuleManifest::parse("audit.toml", manifest).unwrap();
+    let manifest = mesh_manifest::ModuleManifest::parse("audit.toml", manifest).unwrap();
     for is_tool_first in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("ready");

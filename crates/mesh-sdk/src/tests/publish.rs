@@ -30,7 +30,7 @@ async fn full_name_is_shortened_unless_the_manifest_declares_that_text() {
     let name = |event: &ReceivedEvent| event.name.to_string();
     let runs = listen(&audit, "mail.>", name, ok).await;
     let manifest = "name = 'mail'\nversion = '1'\nemits = ['sent', 'lost', 'mail.lost']";
-    let manifest = mesh_core::manifest::ModuleManifest::parse("mail", manifest).unwrap();
+    let manifest = mesh_manifest::ModuleManifest::parse("mail", manifest).unwrap();
     let grants = ModuleGrants { emits: manifest.emits.clone(), ..ModuleGrants::default() };
     let mail = builder(&fixture.broker, "mail", &grants).manifest(&manifest).build().unwrap();
     for name in ["mail.sent", "mail.lost"] {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use mesh_core::manifest::DeliverySettings;
+use mesh_core::event::DeliverySettings;
 use mesh_core::time::Timestamp;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};

@@ -1,6 +1,6 @@
 //! Scope checks when a broker is built.
 
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_testkit::fixtures::{host, person};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 

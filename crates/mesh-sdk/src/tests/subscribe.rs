@@ -1,6 +1,7 @@
 //! Subscribing, invalid events, and events without a handler.
 
-use mesh_core::manifest::{EventPattern, ModuleManifest};
+use mesh_core::event::EventPattern;
+use mesh_manifest::ModuleManifest;
 
 use super::log::Log;
 use super::*;

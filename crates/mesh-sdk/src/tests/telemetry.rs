@@ -1,7 +1,7 @@
 //! Snapshot tests of spans and metrics.
 
 use mesh_core::event::TraceContext;
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
 use super::log::{Fields, Log};

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::path::Path;
 
-use mesh_core::manifest::{Diagnostic, Diagnostics, MeshFile, ToolRef};
 use mesh_core::name::ModuleName;
 use mesh_core::port::TransportError;
 use mesh_core::text::error_chain;
+use mesh_core::tool::ToolRef;
 use mesh_core::topology::Account;
+use mesh_manifest::{Diagnostic, Diagnostics, MeshFile};
 use mesh_policy::compose::{self, ComposeOptions, Composition, RejectedManifest, Source};
 use mesh_transport_mem::User;
 

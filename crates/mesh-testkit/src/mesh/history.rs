@@ -7,11 +7,11 @@ use std::fmt::{self, Display};
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::event::EventId;
 use mesh_core::identity::Instance;
-use mesh_core::manifest::{AssignedModule, Mesh};
 use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{AckKind, ErrorKind, TransportError};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::MeshSubject;
+use mesh_manifest::{AssignedModule, Mesh};
 use mesh_service::Event;
 use serde::de::DeserializeOwned;
 

@@ -1,6 +1,6 @@
 //! Support for property tests, whose bodies are synchronous.
 
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 

@@ -2,11 +2,11 @@
 
 use futures_util::future::join_all;
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::{DiagnosticKind, Diagnostics, Mesh, ModuleManifest};
 use mesh_core::name::ModuleName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::Connection;
 use mesh_cutover::Phase;
+use mesh_manifest::{DiagnosticKind, Diagnostics, Mesh, ModuleManifest};
 use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_sdk::{Broker, PublishError, Published, RequestError, RequestOnly, ToolRequest};
 use mesh_service::{Client, Event, Extension, Service, Tool};

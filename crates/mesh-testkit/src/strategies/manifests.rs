@@ -1,9 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::manifest::{EventPattern, MeshFile, ModuleManifest, ToolRef};
+use mesh_core::event::EventPattern;
 use mesh_core::name::{EventName, ModuleName, ProvisionName, ToolName, fold_name};
 use mesh_core::provision::is_reserved_tool;
+use mesh_core::tool::ToolRef;
 use mesh_core::topology::MeshSubject;
+use mesh_manifest::{MeshFile, ModuleManifest};
 use proptest::prelude::*;
 use proptest::sample::select;
 

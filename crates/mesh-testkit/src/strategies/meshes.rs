@@ -1,7 +1,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest, ToolRef};
 use mesh_core::name::{EventName, ModuleName, NodeName, PersonName, ProvisionName, ToolName};
+use mesh_core::tool::ToolRef;
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 

@@ -2,7 +2,7 @@
 //! manifests.
 
 use mesh_core::json::RawJson;
-use mesh_core::manifest::{Diagnostic, Diagnostics};
+use mesh_manifest::{Diagnostic, Diagnostics};
 use proptest::prelude::*;
 use proptest::sample::select;
 

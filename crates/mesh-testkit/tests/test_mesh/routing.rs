@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::Mesh;
 use mesh_core::message::Message;
 use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{ErrorKind, QueueGroup, SubscribeOptions};
 use mesh_core::subject::{Filter, Subject};
+use mesh_manifest::Mesh;
 use mesh_policy::compose::{ComposeOptions, Composition};
 use mesh_sdk::Broker;
 use mesh_testkit::fixtures::{filter, module, subject};
@@ -22,7 +22,7 @@ use crate::cases;
 /// Returns every event of every module.
 fn events(mesh: &Mesh) -> Vec<(ModuleName, EventName)> {
     let modules = mesh.modules();
-    let events_of = |module: &mesh_core::manifest::AssignedModule| {
+    let events_of = |module: &mesh_manifest::AssignedModule| {
         let name = module.manifest.name.clone();
         let emits = module.manifest.emits.clone();
         emits.into_iter().map(move |event| (name.clone(), event)).collect::<Vec<_>>()

@@ -36,7 +36,7 @@ use acks::AckCounter;
 use channel::{ConsumerChannel, Delayed, Start, take_buffered};
 use futures_util::Stream;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicQosOptions};
-use mesh_core::manifest::DeliverySettings;
+use mesh_core::event::DeliverySettings;
 use mesh_core::port::{
     ConsumeOptions, Deliveries, Delivery, DeliveryInfo, ErrorKind, Incoming, Operation,
     ReceiveError, RefusalReason, SubscriberState, TransportError,

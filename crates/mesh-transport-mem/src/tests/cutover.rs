@@ -1,7 +1,7 @@
 //! The behaviour of RabbitMQ on which a cutover depends.
 
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::port::{BrokerAccounts as _, ErrorKind, Restrictions};
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_transport_util::SystemClock;
 
 use super::*;

@@ -1,9 +1,9 @@
 //! The users of an `InMemoryMesh`: reloading, revoking and permission errors.
 
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::permissions::Rules;
 use mesh_core::port::{ErrorKind, TransportError};
 use mesh_core::topology::Account;
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 
 use super::*;
 use crate::{InMemoryMesh, User};

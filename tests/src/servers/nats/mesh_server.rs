@@ -9,7 +9,7 @@ use crate::servers::{Certificate, ServerError};
 /// `assert` with the mesh's topology.
 ///
 /// ```no_run
-/// # async fn run(mesh: &mesh_core::manifest::Mesh) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn run(mesh: &mesh_manifest::Mesh) -> Result<(), Box<dyn std::error::Error>> {
 /// use mesh_tests::servers::nats::{Layout, MeshServer};
 ///
 /// let server = MeshServer::launch(Layout::split(mesh)?).await?;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use mesh_core::manifest::{Bus, Isolation};
 use mesh_core::name::SeatName;
 use mesh_core::topology::{SeatAddress, StreamName};
+use mesh_manifest::{Bus, Isolation};
 use mesh_policy::compose::{Account, User};
 use serde::Serialize;
 

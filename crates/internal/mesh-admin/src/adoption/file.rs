@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mesh_core::credential::{Login, Secret};
-use mesh_core::manifest::ServerLimits;
+use mesh_manifest::ServerLimits;
 use mesh_policy::compose::{ROUTE_DENY, max_control_line};
 use sha2::{Digest as _, Sha256};
 

@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use mesh_core::manifest::{Bus, MeshFile};
+use mesh_manifest::{Bus, MeshFile};
 use serde_json::{Value, json};
 
 use super::*;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mesh_core::manifest::ClusterMember;
+use mesh_manifest::ClusterMember;
 use mesh_transport_util::tls::{Tls, Trust};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio_rustls::rustls::crypto::ring::default_provider;

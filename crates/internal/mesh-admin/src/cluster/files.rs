@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use mesh_core::manifest::ClusterMember;
+use mesh_manifest::ClusterMember;
 use mesh_policy::compose::ROUTE_DENY;
 
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};

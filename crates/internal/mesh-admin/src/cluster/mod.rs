@@ -21,7 +21,7 @@ mod tests;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use mesh_core::manifest::{Bus, ClusterMember};
+use mesh_manifest::{Bus, ClusterMember};
 use serde::Serialize;
 
 pub(crate) use self::admin::AdminListener;

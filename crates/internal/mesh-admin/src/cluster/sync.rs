@@ -5,9 +5,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use mesh_core::manifest::ClusterMember;
 use mesh_core::name::InstanceName;
 use mesh_core::text::Printable;
+use mesh_manifest::ClusterMember;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};

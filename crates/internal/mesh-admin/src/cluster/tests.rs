@@ -1,7 +1,7 @@
 use std::fs;
 
-use mesh_core::manifest::MeshFile;
 use mesh_core::time::Timestamp;
+use mesh_manifest::MeshFile;
 use tokio::time::Duration;
 
 use super::MemberState::{Confirmed, Failed, NeedsRestart, Pending, Superseded, Unreachable};

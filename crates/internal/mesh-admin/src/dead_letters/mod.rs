@@ -15,13 +15,14 @@ mod tests;
 use std::collections::BTreeSet;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
-use mesh_core::manifest::{EventPattern, Inspect};
+use mesh_core::event::EventPattern;
 use mesh_core::message::{HeaderValue, Message, PublishId, names};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{AppendOptions, Capability, Connection, DriftMode, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
+use mesh_manifest::Inspect;
 use serde::{Deserialize, Serialize};
 
 pub use self::cursor::{Cursor, content_id};

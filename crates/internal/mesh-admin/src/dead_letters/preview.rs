@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::manifest::Inspect;
 use mesh_core::port::{Capability, Connection, timeout};
 use mesh_core::time::Timestamp;
+use mesh_manifest::Inspect;
 use serde::Serialize;
 
 use super::{Cursor, Entry, Group, Groups, ScanError, Selection};

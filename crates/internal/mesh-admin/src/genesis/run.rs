@@ -5,7 +5,7 @@ use std::fmt;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_core::manifest::DeliverySettings;
+use mesh_core::event::DeliverySettings;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,

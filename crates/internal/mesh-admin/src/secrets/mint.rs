@@ -8,8 +8,8 @@ use mesh_core::credential::{
     BrokerUrl, Credential, Fingerprint, LegacyModules, Login, Secret, ServerAddress, ServerTrust,
 };
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Bus;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, UserName};
+use mesh_manifest::Bus;
 use mesh_policy::compose::rabbit::PasswordHash;
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;

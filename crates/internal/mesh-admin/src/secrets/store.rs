@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::MeshFile;
 use mesh_core::name::{InstanceName, NodeName, TokenId, UserName};
 use mesh_core::time::Timestamp;
+use mesh_manifest::MeshFile;
 use mesh_policy::compose::{
     ComposeOptions, REALM_SUFFIX, STATE_KIND, Verifier, Verifiers, realm_user_names, user_names,
 };

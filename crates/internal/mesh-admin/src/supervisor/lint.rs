@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
 
-use mesh_core::manifest::Bus;
+use mesh_manifest::Bus;
 
 use crate::conf::{Map, Node, Value, block};
 use mesh_policy::compose::ROUTE_DENY;
@@ -358,7 +358,7 @@ pub(super) fn changes_needing_restart(old: &Map, new: &Map) -> Vec<String> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
+    use mesh_manifest::ONE_ACCOUNT_SENTENCE;
     use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Source, Verifier};
 
     use super::*;

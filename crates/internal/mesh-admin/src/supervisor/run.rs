@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use mesh_core::manifest::ClusterMember;
 use mesh_core::port::Clock;
+use mesh_manifest::ClusterMember;
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;

@@ -1,5 +1,5 @@
-use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
+use mesh_manifest::Mesh;
 use mesh_testkit::fixtures::{self, consumer, node, subject};
 use mesh_transport_mem::InMemoryMesh;
 use serde_json::json;

@@ -7,11 +7,11 @@ use std::time::Duration;
 use mesh_core::catalog::{self, CatalogEntry, CatalogPage, CatalogRequest};
 use mesh_core::identity::Principal;
 use mesh_core::json;
-use mesh_core::manifest::{Mesh, Tool, ToolRef};
 use mesh_core::message::{HeaderValue, Headers, names};
 use mesh_core::port::{Call, Calls, ServeOptions};
-use mesh_core::tool::{ToolFailure, codes};
+use mesh_core::tool::{ToolFailure, ToolRef, codes};
 use mesh_core::topology::InboxAddress;
+use mesh_manifest::{Mesh, Tool};
 
 use super::{Controller, Link, PortError};
 

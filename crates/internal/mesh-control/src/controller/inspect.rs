@@ -13,8 +13,8 @@
 use std::time::Duration;
 
 use mesh_core::catalog::{InspectRequest, ReadingPart};
-use mesh_core::manifest::Inspect;
 use mesh_core::name::PersonName;
+use mesh_manifest::Inspect;
 use parking_lot::Mutex;
 use serde_json::Value;
 

@@ -41,9 +41,9 @@ use std::future::pending;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use mesh_core::manifest::Inspect;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::{Clock, Connection};
+use mesh_manifest::Inspect;
 use metrics::{Unit, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::name::{ModuleName, NodeName};
+use mesh_manifest::ModuleManifest;
 use serde_json::json;
 
 use super::records::{Grant, GrantKey, NodeRecord};

@@ -8,9 +8,9 @@ use async_trait::async_trait;
 use mesh_admin::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Inspect, Mesh, Run};
 use mesh_core::name::{ModuleName, TokenId};
 use mesh_core::port::Connection;
+use mesh_manifest::{Inspect, Mesh, Run};
 use serde::{Deserialize, Serialize};
 
 use crate::messages::{Digest, UserCredentials, run_digest};

@@ -1,7 +1,7 @@
 //! The comparison of the nodes' reports with the desired state.
 
-use mesh_core::manifest::Inspect;
 use mesh_core::name::NodeName;
+use mesh_manifest::Inspect;
 
 use super::plan::NodePlan;
 use super::records::{Grant, GrantKey, HostRecord, NodeRecord};

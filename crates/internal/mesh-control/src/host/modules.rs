@@ -27,10 +27,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use mesh_core::manifest::{Readiness, Run};
 use mesh_core::name::{ModuleName, ToolName};
 use mesh_core::port::Reason;
 use mesh_core::time::Backoff;
+use mesh_manifest::{Readiness, Run};
 
 use super::dir::Declared;
 use super::files::{CREDENTIAL, MANIFEST, MODULES, PROVISIONS, READY_FILE, STATE, open_secrets};

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use async_trait::async_trait;
 use mesh_core::credential::Secret;
-use mesh_core::manifest::Run;
 use mesh_core::name::{ModuleName, ToolName};
+use mesh_manifest::Run;
 
 /// The error of a [`Runtime`]. Its text is reported to the controller, so it must hold no secret.
 pub type RuntimeError = Box<dyn std::error::Error + Send + Sync>;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mesh_core::credential::Fingerprint;
-use mesh_core::manifest::Artefact;
+use mesh_manifest::Artefact;
 use mesh_transport_util::tls::{Tls, Trust};
 use reqwest::Url;
 use sha2::{Digest as _, Sha256};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
-use mesh_core::manifest::Artefact;
+use mesh_manifest::Artefact;
 use reqwest::Url;
 use tokio::io::AsyncReadExt as _;
 

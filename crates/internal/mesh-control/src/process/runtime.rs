@@ -11,9 +11,9 @@ use std::{env, fs, io};
 use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, OptionFuture};
 use mesh_core::credential::redact_url;
-use mesh_core::manifest::Artefact;
 use mesh_core::name::{ModuleName, ToolName};
 use mesh_core::tool::ToolHealth;
+use mesh_manifest::Artefact;
 use parking_lot::Mutex;
 
 use super::output::{self, RecentOutput};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use mesh_core::credential::Secret;
-use mesh_core::manifest::{Artefact, Run};
+use mesh_manifest::{Artefact, Run};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -14,7 +14,6 @@ use std::time::Duration;
 use mesh_admin::dead_letters::{self, Selection};
 use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::port::{
     BrokerAccounts, Clock, Connection, ErrorKind, Operation, Restrictions, TransportError,
@@ -27,6 +26,7 @@ use mesh_cutover::{
     Credentials, Cutover, CutoverError, Finding, Phase, Ports, Retirement, Status, StorageError,
     retire,
 };
+use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_sdk::{Broker, HandlerError, MemoryDedupStore, ReceivedEvent, SubscribeOptions};
 use mesh_simulation::Executor;
 use mesh_simulation::clock::ManualClock;

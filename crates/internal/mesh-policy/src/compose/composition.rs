@@ -5,12 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{
-    Bus, Diagnostic, DiagnosticKind, Diagnostics, Mesh, MeshFile, ModuleManifest, Severity,
-};
 use mesh_core::name::ModuleName;
 use mesh_core::subject::{MAX_SUBJECT_BYTES, SubjectError, SubjectErrorKind};
 use mesh_core::topology::Topology;
+use mesh_manifest::{
+    Bus, Diagnostic, DiagnosticKind, Diagnostics, Mesh, MeshFile, ModuleManifest, Severity,
+};
 
 use super::model::{ComposeOptions, RejectedManifest, Source, User};
 use super::nats::{self, ComposeError, ServerOverrides};

@@ -5,11 +5,11 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Diagnostic;
 use mesh_core::mx::MailboxKind;
 use mesh_core::name::{InstanceName, RealmName, TokenId};
 use mesh_core::permissions::{Direction, Effect, Permissions, ResponseBudget, Rule};
 use mesh_core::port::QueueGroup;
+use mesh_manifest::Diagnostic;
 use sha2::{Digest as _, Sha256};
 
 /// The contents of a mesh file or manifest.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-use mesh_core::manifest::{Bus, ServerLimits, SyncInterval};
 use mesh_core::permissions::{Permissions, ResponseBudget, Rules};
 use mesh_core::topology::Export;
+use mesh_manifest::{Bus, ServerLimits, SyncInterval};
 
 use super::model::{Account, User};
 use super::verifier::{Verifier, Verifiers};
@@ -227,7 +227,7 @@ fn resolve(base_dir: Option<&str>, path: &str) -> String {
 ///
 /// ```
 /// use mesh_policy::compose::{Account, Accounts, Verifier};
-/// use mesh_core::manifest::Bus;
+/// use mesh_manifest::Bus;
 /// use mesh_core::permissions::Permissions;
 ///
 /// let hash = "$2b$04$EgcJGzFHQy0BvbkZVsYpHOFH8JqRTPu3ZGcJk7nRYG8/wqCYxyGsi";

@@ -4,7 +4,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{AssignedModule, Bus, Component, Isolation, Mesh, MeshFile, Realm};
 use mesh_core::mx::{MailboxKind, MxPath, Shard, Topic};
 use mesh_core::name::{InstanceName, ModuleName, NodeName, PersonName, RealmName};
 use mesh_core::permissions::{
@@ -14,6 +13,7 @@ use mesh_core::port::QueueGroup;
 use mesh_core::store::BucketName;
 use mesh_core::subject::SubjectError;
 use mesh_core::topology;
+use mesh_manifest::{AssignedModule, Bus, Component, Isolation, Mesh, MeshFile, Realm};
 
 use super::model::{Account, ComposeOptions, FieldLocation, Gateway, Grant, GrantSource, User};
 

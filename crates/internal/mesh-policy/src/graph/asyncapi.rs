@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesh_core::event::decode_header;
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{Mesh, Tool};
+use mesh_manifest::{Mesh, Tool};
 use serde_json::{Map, Value, json};
 
 use super::model::{Graph, Link, LinkKind};

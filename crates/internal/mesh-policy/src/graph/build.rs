@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use mesh_core::manifest::{Access, AssignedModule, Mesh, ToolRef};
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::text::Printable;
+use mesh_core::tool::ToolRef;
+use mesh_manifest::{Access, AssignedModule, Mesh};
 
 use super::model::{Graph, Group, Link, LinkKind, Row};
 use crate::compose::Composition;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::manifest::Mesh;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
+use mesh_manifest::Mesh;
 use serde::Serialize;
 
 use super::build::GraphBuilder;

@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt;
 use std::net::IpAddr;
 
-use mesh_core::manifest::{
-    Assignment, Bus, Inspect, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
-};
 use mesh_core::permissions::{Direction, Effect, Permissions, ReplyMode, ResponseBudget, Rules};
 use mesh_core::subject::Filter;
 use mesh_core::topology::DeliverySubject;
+use mesh_manifest::{
+    Assignment, Bus, Inspect, Isolation, MeshFile, ONE_ACCOUNT_SENTENCE, SyncInterval,
+};
 
 use super::gain::{Comparison, Gain, gains};
 use crate::compose::{Composition, FieldLocation, Grant, GrantSource, User};

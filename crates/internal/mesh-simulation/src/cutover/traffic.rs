@@ -6,9 +6,10 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::event::EventPattern;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, Mesh, ModuleManifest};
 use mesh_core::port::Clock;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, ReceivedEvent, SubscribeOptions, ToolCall};
 use parking_lot::Mutex;
 use serde::Serialize;

@@ -383,7 +383,7 @@ impl Plan {
     /// # Errors
     /// Fails on invalid syntax or an invalid rule.
     pub fn from_toml(text: &str) -> Result<Self, PlanError> {
-        mesh_core::manifest::from_toml(text).map_err(PlanError::new)
+        mesh_manifest::from_toml(text).map_err(PlanError::new)
     }
 
     /// Parses a JSON plan.

@@ -3,8 +3,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::json::JsonText;
-use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName};
+use mesh_core::tool::ToolRef;
 
 use super::SimulationError;
 use crate::Rng;

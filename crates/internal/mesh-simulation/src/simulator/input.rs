@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use mesh_core::json::JsonText;
-use mesh_core::manifest::ToolRef;
 use mesh_core::name::{EventName, ModuleName, NodeName};
+use mesh_core::tool::ToolRef;
 
 /// An event that a module publishes at a given time.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use mesh_core::event::{DeliverySettings, EventPattern, RetryPolicy};
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::json::{JsonText, SerializeError};
-use mesh_core::manifest::{DeliverySettings, EventPattern, ModuleManifest, RetryPolicy, ToolRef};
 use mesh_core::port::{Clock as _, ErrorKind, TransportError};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError, StoreErrorKind,
 };
 use mesh_core::subject::Filter;
-use mesh_core::tool::{ToolFailure, codes};
+use mesh_core::tool::{ToolFailure, ToolRef, codes};
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{
     Broker, HandlerError, MemoryDedupStore, OutgoingEvent, PublishError, ReceivedEvent, ToolCall,
     ToolRequest,

@@ -1,8 +1,8 @@
 use std::time::Duration;
 
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::name::NodeName;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_policy::compose::Composition;
 
 use super::{

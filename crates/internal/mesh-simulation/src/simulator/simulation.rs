@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::Mesh;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_core::port::Clock as _;
+use mesh_manifest::Mesh;
 use mesh_policy::compose::Composition;
 use tokio::task::JoinHandle;
 

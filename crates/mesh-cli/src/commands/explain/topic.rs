@@ -2,7 +2,7 @@
 
 use clap::Args;
 use mesh_core::binding::BindingPattern;
-use mesh_core::manifest::EventPattern;
+use mesh_core::event::EventPattern;
 use mesh_core::mx::{MailboxKind, MxUri, Plane, Topic as FederationTopic};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{

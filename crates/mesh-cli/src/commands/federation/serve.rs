@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_core::manifest::{MAX_FILE_BYTES, Realm};
 use mesh_core::port::{Clock, Connection};
 use mesh_core::store::{BucketName, KeyValue, StoreErrorKind};
 use mesh_core::text::Printable;
@@ -16,6 +15,7 @@ use mesh_deploy::error_chain;
 use mesh_federation::service::{
     Bus, GatewayConfig, GatewayService, ReloadReport, ServiceError, ShutdownReport, State, Stores,
 };
+use mesh_manifest::{MAX_FILE_BYTES, Realm};
 use mesh_store::{BucketOptions, Store, StoreOptions};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 use mesh_transport_nats::{BucketSettings, NatsKv};

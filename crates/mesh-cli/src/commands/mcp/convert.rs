@@ -1,7 +1,7 @@
 //! Converts names, catalogue entries and replies to their MCP forms.
 
 use mesh_core::catalog::CatalogEntry;
-use mesh_core::manifest::ToolRef;
+use mesh_core::tool::ToolRef;
 use rmcp::model::{CallToolResult, ContentBlock, JsonObject, Tool, ToolAnnotations};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mesh_core::catalog::{self, CatalogEntry};
-use mesh_core::manifest::ToolRef;
 use mesh_core::text::Printable;
+use mesh_core::tool::ToolRef;
 use serde_json::value::RawValue;
 use tokio::sync::{Mutex, Semaphore, watch};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh_admin::maintenance::Maintenance;
 use mesh_admin::standalone::{self, Registration};
-use mesh_core::manifest::ModuleManifest;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint, HandlerError};
 use mesh_tests::servers::install::{ensure_chromium, find_node, install_playwright};
 use mesh_tests::servers::nats::{MeshServer, NatsConfig, NatsServer};

@@ -500,7 +500,7 @@ async fn full_tier_members_that_cannot_be_reached_are_reported_as_unchecked() {
 async fn full_tier_streams_that_no_longer_listen_are_reported_with_one_account_too() {
     let shared = SharedServer::start().await;
     let project = &shared.project;
-    let accept = mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
+    let accept = mesh_manifest::ONE_ACCOUNT_SENTENCE;
     let isolation = format!("[bus]\nisolation = 'one-account'\naccept_one_account = '{accept}'");
     project.edit("mesh.toml", "[bus]", &isolation);
     shared.follow(&[INSTALL]).await;

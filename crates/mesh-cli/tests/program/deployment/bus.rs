@@ -1,8 +1,8 @@
 //! Drift and `mesh status`.
 
-use mesh_core::manifest::ONE_ACCOUNT_SENTENCE;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
+use mesh_manifest::ONE_ACCOUNT_SENTENCE;
 
 use super::*;
 

@@ -4,9 +4,9 @@ use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 
 use mesh_core::credential::EnrolmentToken;
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::message::Message;
 use mesh_core::port::AppendOptions;
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::Broker;
 use mesh_tests::servers::install::ensure_promtool;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};

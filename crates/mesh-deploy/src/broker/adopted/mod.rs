@@ -22,7 +22,7 @@ use mesh_admin::adoption::{self, AccountsFile, ManagedAccounts};
 use mesh_admin::digest::Digest;
 use mesh_admin::monitor::Monitor;
 use mesh_admin::secrets::SecretStore;
-use mesh_core::manifest::AdoptedServer;
+use mesh_manifest::AdoptedServer;
 use tokio::time::{Instant, sleep};
 
 pub(crate) use self::probe::AdoptedClients;

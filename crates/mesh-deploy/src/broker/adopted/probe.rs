@@ -8,11 +8,11 @@ use mesh_admin::cluster::MemberStatus;
 use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Isolation;
 use mesh_core::name::InstanceName;
 use mesh_core::port::{self, ClientDirectory, Operation, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::topology::Export;
+use mesh_manifest::Isolation;
 use mesh_transport_nats::{Endpoint, Greeting, NatsProbe};
 
 use super::{Adopted, Progress};

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::json::JsonText;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::permissions::Permissions;
 use mesh_core::provision::{GrantRequest, GrantedCredential, ProvisionKey, WithdrawRequest};
 use mesh_core::tool::ToolFailure;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{module, module_name, node};
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh};

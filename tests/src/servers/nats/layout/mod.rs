@@ -3,10 +3,10 @@
 mod user;
 
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Bus, Isolation, Mesh};
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
 use mesh_core::store::BucketName;
+use mesh_manifest::{Bus, Isolation, Mesh};
 pub use mesh_policy::compose::Account;
 use mesh_policy::compose::{Accounts, ComposeOptions, Composition};
 pub use user::User;
@@ -22,7 +22,7 @@ use crate::servers::ServerError;
 /// in production.
 ///
 /// ```
-/// use mesh_core::manifest::{Mesh, ModuleManifest};
+/// use mesh_manifest::{Mesh, ModuleManifest};
 /// use mesh_tests::servers::nats::{Account, Layout};
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

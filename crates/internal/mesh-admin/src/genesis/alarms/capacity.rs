@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::manifest::EventLimits;
 use mesh_core::port::{AckFloor, Administration, Connection, Resource, TransportError};
 use mesh_core::subject::Subject;
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::topology::{EventLimits, StreamName, Topology};
 
 use super::progress::{PAUSED_HINT, subscriber};
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind, Cause, display_name};

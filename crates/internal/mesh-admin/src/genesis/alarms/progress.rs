@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::manifest::{DeliverySettings, RetryPolicy};
+use mesh_core::event::{DeliverySettings, RetryPolicy};
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind};

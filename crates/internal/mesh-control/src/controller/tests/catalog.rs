@@ -1,5 +1,5 @@
 use mesh_core::catalog::{CatalogPage, MODULE, ReadingPart, SUBJECT};
-use mesh_core::manifest::{MeshFile, ModuleManifest};
+use mesh_manifest::{MeshFile, ModuleManifest};
 use mesh_testkit::fixtures::{module_name, person};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

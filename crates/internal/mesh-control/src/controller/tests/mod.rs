@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering;
 use futures_util::FutureExt as _;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::identity::Responder;
-use mesh_core::manifest::Mesh;
 use mesh_core::message::{Headers, Message};
 use mesh_core::permissions::Permissions;
 use mesh_core::time::Timestamp;
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
+use mesh_manifest::Mesh;
 use mesh_testkit::fixtures::{filter, message, node, subject};
 use tokio::time::sleep;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::credential::Secret;
-use mesh_core::manifest::{MeshFile, ModuleManifest};
+use mesh_manifest::{MeshFile, ModuleManifest};
 use mesh_testkit::fixtures;
 
 use super::fixture::{module_report, with_releases};

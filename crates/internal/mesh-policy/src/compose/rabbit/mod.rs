@@ -16,7 +16,7 @@
 //!
 //! ```
 //! use mesh_policy::compose::rabbit::{PasswordHash, VhostBuilder, VhostUser};
-//! use mesh_core::manifest::{Mesh, ModuleManifest};
+//! use mesh_manifest::{Mesh, ModuleManifest};
 //! use mesh_core::identity::Principal;
 //!
 //! let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";

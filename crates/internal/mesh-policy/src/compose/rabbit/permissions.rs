@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_core::credential::LegacyModules;
+use mesh_core::event::EventPattern;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{EventPattern, Mesh};
 use mesh_core::name::ConsumerName;
 use mesh_core::permissions::{Permissions, Rule, Rules};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, StreamName};
+use mesh_manifest::Mesh;
 
 #[cfg(test)]
 mod tests;

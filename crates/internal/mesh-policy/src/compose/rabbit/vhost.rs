@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use mesh_core::credential::LegacyModules;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::Mesh;
 use mesh_core::permissions::Permissions;
 use mesh_core::subject::{Filter, MAX_SUBJECT_BYTES};
 use mesh_core::topology::{
     AmqpArgument, AmqpExchange, AmqpQueue, MeshSubject, StreamName, StreamSpec, Topology,
 };
+use mesh_manifest::Mesh;
 use serde_json::{Map, Value, json};
 
 use super::permissions::AmqpGrants;

@@ -1,6 +1,6 @@
 //! An invalid manifest affects only its own module.
 
-use mesh_core::manifest::Severity;
+use mesh_manifest::Severity;
 use mesh_testkit::strategies::mesh;
 use proptest::prelude::*;
 use proptest::sample::Index;

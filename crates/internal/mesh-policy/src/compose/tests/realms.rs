@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mesh_core::manifest::Diagnostic;
 use mesh_core::permissions::Rule;
+use mesh_manifest::Diagnostic;
 
 use super::*;
 use crate::compose::{Account, GrantSource, ServerOverrides, User};

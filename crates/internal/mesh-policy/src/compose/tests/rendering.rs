@@ -24,7 +24,7 @@ accept_one_account = '{}'
 reply_mode = 'allow_responses'
 responses = {{ max = 1, expires = '1m' }}
 ",
-        mesh_core::manifest::ONE_ACCOUNT_SENTENCE
+        mesh_manifest::ONE_ACCOUNT_SENTENCE
     );
     let options = ComposeOptions {
         enrolments: ["n3-0f0f".parse().unwrap()].into(),

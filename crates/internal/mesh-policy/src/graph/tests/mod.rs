@@ -2,7 +2,7 @@ mod build;
 mod escaping;
 mod rendering;
 
-use mesh_core::manifest::Diagnostics;
+use mesh_manifest::Diagnostics;
 
 use super::Graph;
 use crate::compose::{ComposeOptions, Composition, Source};

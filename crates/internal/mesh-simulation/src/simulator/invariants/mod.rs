@@ -8,13 +8,14 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
+use mesh_core::event::RetryPolicy;
 use mesh_core::identity::{Instance, Principal};
-use mesh_core::manifest::RetryPolicy;
-use mesh_core::manifest::{Mesh, ToolRef};
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{AckKind, ErrorKind};
 use mesh_core::subject::Subject;
+use mesh_core::tool::ToolRef;
 use mesh_core::topology::{MeshSubject, StreamName};
+use mesh_manifest::Mesh;
 use mesh_policy::compose::Composition;
 
 use crate::faults::{Fault, InjectionPoint};

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use mesh_conformance::adapter::dedup::key;
 use mesh_core::identity::Principal;
-use mesh_core::manifest::{Mesh, ModuleManifest};
 use mesh_core::message::Message;
 use mesh_core::mx::Profile;
 use mesh_core::port::Position;
@@ -17,6 +16,7 @@ use mesh_federation::ComponentHost;
 use mesh_federation::lease::{FederationFacade, FederationOptions};
 use mesh_federation::security::Signer;
 use mesh_federation::session::SessionDirectory;
+use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_postgres::PostgresStore;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_service::{Event, Service};

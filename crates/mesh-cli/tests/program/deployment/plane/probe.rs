@@ -19,9 +19,9 @@ use std::env;
 use std::io::Write as _;
 use std::path::Path;
 
-use mesh_core::manifest::ModuleManifest;
 use mesh_core::provision::ProvisionKey;
 use mesh_core::tool::{ToolFailure, codes};
+use mesh_manifest::ModuleManifest;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner, Provisions};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, SubscribeOptions};
 use serde_json::json;

@@ -1,10 +1,18 @@
 //! Module manifests.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::str::FromStr;
 use std::time::Duration;
 
+use mesh_core::catalog;
+use mesh_core::event::{DeliverySettings, EventPattern};
+use mesh_core::json::JsonText;
+use mesh_core::name::{
+    EventName, ModuleName, NameError, NameErrorKind, ProvisionName, SdkName, SeatName, ToolName,
+};
+use mesh_core::provision::is_reserved_tool;
+use mesh_core::subject::MAX_SUBJECT_BYTES;
+use mesh_core::time::parse_duration;
+use mesh_core::tool::ToolRef;
 use serde_json::{Map, Number, Value, json};
 use toml::de::{DeTable, DeValue};
 
@@ -14,15 +22,7 @@ use super::field::{
 };
 use super::run::{Run, read_run};
 use super::source::Source;
-use super::{DeliverySettings, Diagnostic, DiagnosticKind, Diagnostics, EventPattern, Severity};
-use crate::catalog;
-use crate::json::JsonText;
-use crate::name::{
-    EventName, ModuleName, NameError, NameErrorKind, ProvisionName, SdkName, SeatName, ToolName,
-};
-use crate::provision::is_reserved_tool;
-use crate::subject::MAX_SUBJECT_BYTES;
-use crate::time::parse_duration;
+use super::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 
 /// A parsed module manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,12 +99,12 @@ impl ModuleManifest {
     /// Returns the line and column, from 1, of the field at `path` or of its closest ancestor.
     ///
     /// ```
-    /// use mesh_core::manifest::ModuleManifest;
+    /// use mesh_manifest::ModuleManifest;
     ///
     /// let text = "name = 'mail'\nversion = '1'\nemits = ['sent', 'read']";
     /// let mail = ModuleManifest::parse("mail.toml", text)?;
     /// assert_eq!(mail.location("emits[1]"), (3, 18));
-    /// # Ok::<(), mesh_core::manifest::Diagnostics>(())
+    /// # Ok::<(), mesh_manifest::Diagnostics>(())
     /// ```
     #[must_use]
     pub fn location(&self, path: &str) -> (usize, usize) {
@@ -188,7 +188,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
 /// [`ModuleName`] accepts it.
 pub(super) fn read_module_name(field: &Field<'_>) -> Option<ModuleName> {
     if field.peek() == Some(catalog::MODULE) {
-        let error = NameError { context: "module name", kind: NameErrorKind::Reserved };
+        let error = NameError::new("module name", NameErrorKind::Reserved);
         field.error(DiagnosticKind::Name { found: catalog::MODULE.to_owned(), error });
     }
     field.parse()
@@ -264,48 +264,6 @@ pub struct Tool {
     pub timeout: Duration,
 }
 
-/// A reference to a tool, written `<module>.<tool>`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ToolRef {
-    /// The module that serves the tool.
-    pub module: ModuleName,
-    /// The tool.
-    pub tool: ToolName,
-}
-
-/// The error returned for an invalid [`ToolRef`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ToolRefError {
-    /// The `.` is missing.
-    #[error("expected <module>.<tool>")]
-    NoDot,
-    /// The module name is invalid.
-    #[error("{0}")]
-    Module(NameError),
-    /// The tool name is invalid. The offset is relative to that name.
-    #[error("{0}")]
-    Tool(NameError),
-}
-
-impl FromStr for ToolRef {
-    type Err = ToolRefError;
-
-    fn from_str(text: &str) -> Result<Self, ToolRefError> {
-        let (module, tool) = text.split_once('.').ok_or(ToolRefError::NoDot)?;
-        Ok(Self {
-            module: ModuleName::new(module).map_err(ToolRefError::Module)?,
-            tool: ToolName::new(tool).map_err(ToolRefError::Tool)?,
-        })
-    }
-}
-
-impl fmt::Display for ToolRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.module, self.tool)
-    }
-}
-
 /// The error for a table that is not valid JSON or not a valid schema.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -342,7 +300,7 @@ fn read_json(
 ) -> Option<JsonText> {
     let object = match field.value {
         None => Ok(Map::new()),
-        Some(DeValue::String(text)) => crate::json::from_slice(text.as_bytes())
+        Some(DeValue::String(text)) => mesh_core::json::from_slice(text.as_bytes())
             .map_err(|error| SchemaError::Json(error.to_string())),
         Some(_) => json_object(field.table()?),
     };

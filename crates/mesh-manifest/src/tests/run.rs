@@ -1,8 +1,9 @@
 //! The `[run]` table and `builder = true`.
 
+use mesh_core::identity::Principal;
+use mesh_core::permissions::Permissions;
+
 use super::*;
-use crate::identity::Principal;
-use crate::permissions::Permissions;
 
 fn manifest(run: &str) -> String {
     let artefact = format!("artefact = {{ url = 'file:///m', sha256 = '{}' }}", "a".repeat(64));

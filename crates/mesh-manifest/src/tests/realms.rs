@@ -1,7 +1,8 @@
 //! Realms in a mesh file.
 
-use crate::manifest::MeshFile;
-use crate::mx::{MailboxKind, Shard};
+use mesh_core::mx::{MailboxKind, Shard};
+
+use crate::MeshFile;
 
 const REALMS: &str = "nodes = []
 [[realms]]

@@ -3,17 +3,20 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use mesh_core::event::EventPattern;
+use mesh_core::identity::Instance;
+use mesh_core::index::FilterIndex;
+use mesh_core::name::{ConsumerName, ModuleName, NodeName, ProvisionName, SeatName};
+use mesh_core::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
+use mesh_core::tool::ToolRef;
+
 use super::diagnostic::{Suggestions, similar_name};
 use super::sdk::check_sdk;
 use super::source::Source;
 use super::{
-    Access, AssignedModule, Assignment, Diagnostic, DiagnosticKind, Diagnostics, EventPattern,
-    Mesh, MeshFile, ModuleManifest, Severity, Tool, ToolRef,
+    Access, AssignedModule, Assignment, Diagnostic, DiagnosticKind, Diagnostics, Mesh, MeshFile,
+    ModuleManifest, Severity, Tool,
 };
-use crate::identity::Instance;
-use crate::index::FilterIndex;
-use crate::name::{ConsumerName, ModuleName, NodeName, ProvisionName, SeatName};
-use crate::subject::{Filter, MAX_SUBJECT_BYTES, Subject};
 
 impl Mesh {
     /// Combines a mesh file with its manifests, which are matched to assignments by module name.
@@ -414,7 +417,7 @@ impl Mesh {
     /// Returns the instance that holds `seat`, if a running module claims it.
     ///
     /// ```
-    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_manifest::{Mesh, ModuleManifest};
     /// use mesh_core::name::SeatName;
     ///
     /// let nats = "name = 'nats'\nversion = '1'\nclaims = ['mesh-broker']";

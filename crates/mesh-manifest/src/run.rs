@@ -11,12 +11,12 @@ use super::field::Field;
 /// The process that a node's host runs for a module.
 ///
 /// ```
-/// use mesh_core::manifest::ModuleManifest;
+/// use mesh_manifest::ModuleManifest;
 ///
 /// let text = "name = 'mail'\nversion = '1'\n[run]\ncommand = ['mail', '--verbose']";
 /// let run = ModuleManifest::parse("mail.toml", text)?.run;
 /// assert_eq!(run.map(|run| run.command), Some(vec!["mail".into(), "--verbose".into()]));
-/// # Ok::<(), mesh_core::manifest::Diagnostics>(())
+/// # Ok::<(), mesh_manifest::Diagnostics>(())
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {

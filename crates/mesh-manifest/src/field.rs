@@ -6,15 +6,15 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use mesh_core::event::PatternError;
+use mesh_core::name::{NameError, fold_name};
+use mesh_core::time::parse_duration;
+use mesh_core::tool::ToolRefError;
 use toml::de::{DeTable, DeValue};
 
 use super::document::{prune, too_deep_message};
 use super::source::{LineIndex, Source};
-use super::{
-    Diagnostic, DiagnosticKind, Diagnostics, MAX_FILE_BYTES, PatternError, Severity, ToolRefError,
-};
-use crate::name::{NameError, fold_name};
-use crate::time::parse_duration;
+use super::{Diagnostic, DiagnosticKind, Diagnostics, MAX_FILE_BYTES, Severity};
 
 /// Parses `text` and passes the root field to `build`, which may return `None` only if it has
 /// reported an error.

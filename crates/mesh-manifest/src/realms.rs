@@ -1,15 +1,15 @@
 //! The `[[realms]]` tables of a mesh file.
 
+use mesh_core::mx::{MailboxKind, MxPath, Plane, Shard, Topic, TopicError};
+use mesh_core::name::{
+    InstanceName, ModuleName, NameError, NameErrorKind, NodeName, PersonName, RealmName,
+};
+use mesh_core::permissions::RealmGrants;
+use mesh_core::text::parse_hex;
 use toml::de::DeValue;
 
 use super::DiagnosticKind;
 use super::field::{Field, expect_unique, strings, strings_at_key};
-use crate::mx::{MailboxKind, MxPath, Plane, Shard, Topic, TopicError};
-use crate::name::{
-    InstanceName, ModuleName, NameError, NameErrorKind, NodeName, PersonName, RealmName,
-};
-use crate::permissions::RealmGrants;
-use crate::text::parse_hex;
 
 /// A federation realm whose backbone and internal bus are separate accounts on the mesh's server
 /// (protocol §8).
@@ -168,7 +168,7 @@ fn read_component(table: &Field<'_>, realm: Option<&RealmName>) -> Option<Compon
     let module: Option<ModuleName> = table.get("module").parse();
     if let Some(module) = module.as_ref().filter(|name| name.as_str().len() > MAX_COMPONENT_NAME) {
         let kind = NameErrorKind::TooLong { max: MAX_COMPONENT_NAME, found: module.as_str().len() };
-        let error = NameError { context: "module name", kind };
+        let error = NameError::new("module name", kind);
         table.get("module").error(DiagnosticKind::Name { found: module.to_string(), error });
     }
     for (path, field) in ["accepts", "emits"].into_iter().flat_map(|key| strings(&table.get(key))) {

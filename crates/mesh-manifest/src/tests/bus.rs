@@ -1,9 +1,10 @@
 use std::time::Duration;
 
+use mesh_core::permissions::{ReplyMode, ResponseBudget};
+use mesh_core::topology::StreamName;
+
 use super::*;
-use crate::manifest::{Diagnostic, Mesh, MeshFile};
-use crate::permissions::{ReplyMode, ResponseBudget};
-use crate::topology::StreamName;
+use crate::{Diagnostic, Mesh, MeshFile};
 
 fn parse_bus(lines: &str) -> Result<Bus, Vec<String>> {
     match MeshFile::parse("mesh.toml", &format!("nodes = []\n[bus]\n{lines}")) {

@@ -7,18 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::SignedDuration;
-
-use super::source::LineIndex;
-use super::{
-    EventPattern, MAX_FILE_BYTES, ONE_ACCOUNT_SENTENCE, PatternError, SchemaError, SdkCapability,
-    ToolRef, ToolRefError,
-};
-use crate::mx::{PathError, Plane};
-use crate::name::{
+use mesh_core::event::{EventPattern, PatternError};
+use mesh_core::mx::{PathError, Plane};
+use mesh_core::name::{
     ConsumerName, EventName, ModuleName, NameError, NameErrorKind, NodeName, ProvisionName,
     SdkName, SeatName,
 };
-use crate::text::Printable;
+use mesh_core::text::Printable;
+use mesh_core::tool::{ToolRef, ToolRefError};
+
+use super::source::LineIndex;
+use super::{MAX_FILE_BYTES, ONE_ACCOUNT_SENTENCE, SchemaError, SdkCapability};
 
 /// An error or warning in a manifest or a mesh file.
 ///
@@ -350,7 +349,7 @@ diagnostic_kinds! {
         earlier: String,
     } => "duplicate", "remove or rename one of them";
     /// A derived subject, such as an event's replay subject, would be too long.
-    #[error("its subject would be {0} bytes long, at most {max} are allowed", max = crate::subject::MAX_SUBJECT_BYTES)]
+    #[error("its subject would be {0} bytes long, at most {max} are allowed", max = mesh_core::subject::MAX_SUBJECT_BYTES)]
     SubjectTooLong(usize) => "subject-too-long", "shorten the name";
     /// A tool name is reserved for the controller.
     #[error("only the controller may call the reserved tool {0}")]
@@ -589,8 +588,8 @@ impl DiagnosticKind {
                 Self::Name { error, .. } => name_hint(error),
                 Self::Pattern { error, .. } => pattern_hint(error),
                 Self::ToolRef { error, .. } => match error {
-                    ToolRefError::NoDot => "prefix the tool with its module, such as `mail.send`",
                     ToolRefError::Module(error) | ToolRefError::Tool(error) => name_hint(error),
+                    _ => "prefix the tool with its module, such as `mail.send`",
                 },
                 Self::Schema(error) => match error {
                     SchemaError::Json(_) => "write it like `{ type = \"object\" }`",
@@ -633,9 +632,7 @@ fn pattern_hint(error: &PatternError) -> &'static str {
         PatternError::HashNotLast { .. } => "use `*` for one token or a final `>` for the rest",
         PatternError::TooLong { .. } => "shorten it",
         PatternError::Token { error, .. } => name_hint(error),
-        PatternError::Filter(_) => {
-            "join tokens with `.`; `*` matches one token and a final `>` the rest"
-        }
+        _ => "join tokens with `.`; `*` matches one token and a final `>` the rest",
     }
 }
 

@@ -1,12 +1,15 @@
-//! The `[delivery]` table of a module manifest.
+//! How a module's events are delivered and retried.
 
 use std::time::Duration;
 
-use super::field::Field;
 use crate::time::Backoff;
 use crate::topology::{ConsumerConfig, StreamName};
 
-/// How a module's events are delivered and retried (protocol §3). All keys are optional.
+/// A standby waits this long for the events of a process that was killed.
+const ORDERED_ACK_WAIT: Duration = Duration::from_secs(5);
+
+/// How a module's events are delivered and retried (protocol §3). A manifest sets these in its
+/// `[delivery]` table, in which all keys are optional.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeliverySettings {
@@ -102,7 +105,7 @@ impl RetryPolicy {
     /// Returns the delay after attempt number `attempt`, counted from 1.
     ///
     /// ```
-    /// use mesh_core::manifest::RetryPolicy;
+    /// use mesh_core::event::RetryPolicy;
     /// use std::time::Duration;
     ///
     /// let policy = RetryPolicy::default();
@@ -114,49 +117,5 @@ impl RetryPolicy {
     pub fn delay_after(&self, attempt: u32) -> Duration {
         Backoff { min: self.initial_delay, max: self.max_delay }
             .max_delay(attempt.saturating_sub(1))
-    }
-}
-
-const MIN_DELAY: Duration = Duration::from_millis(1);
-/// A standby waits this long for the events of a process that was killed.
-const ORDERED_ACK_WAIT: Duration = Duration::from_secs(5);
-const MIN_HANDLER_TIMEOUT: Duration = Duration::from_millis(10);
-const MAX_HANDLER_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-
-pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
-    table.expect_keys(
-        &[],
-        &[
-            "max_attempts",
-            "initial_delay",
-            "max_delay",
-            "max_in_flight",
-            "handler_timeout",
-            "ordered",
-        ],
-    );
-    let default = DeliverySettings::default();
-    let max_attempts = table.get("max_attempts").integer(1..=RetryPolicy::MAX_ATTEMPTS.into());
-    let initial_delay = table.get("initial_delay").duration(MIN_DELAY..=RetryPolicy::MAX_DELAY);
-    let shortest = initial_delay.unwrap_or(MIN_DELAY);
-    // If only one delay is set, the default of the other moves so that they stay in order.
-    let max_delay = table
-        .get("max_delay")
-        .duration(shortest..=RetryPolicy::MAX_DELAY)
-        .unwrap_or(default.retry.max_delay.max(shortest));
-    DeliverySettings {
-        retry: RetryPolicy {
-            max_attempts,
-            initial_delay: initial_delay.unwrap_or(default.retry.initial_delay.min(max_delay)),
-            max_delay,
-        },
-        max_in_flight: table
-            .get("max_in_flight")
-            .integer(1..=DeliverySettings::MAX_IN_FLIGHT.into()),
-        ordered: table.get("ordered").bool().unwrap_or(default.ordered),
-        handler_timeout: table
-            .get("handler_timeout")
-            .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)
-            .unwrap_or(default.handler_timeout),
     }
 }

@@ -3,13 +3,13 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use mesh_core::credential::ServerAddress;
+use mesh_core::name::InstanceName;
 use serde::{Deserialize, Serialize};
 
 use super::bus::{ConfigText, parse_loopback};
 use super::field::{Field, expect_unique, strings_at_key};
 use super::{Bus, DiagnosticKind, SyncInterval};
-use crate::credential::ServerAddress;
-use crate::name::InstanceName;
 
 /// nats-server's own default. On a cluster, replication protects confirmed messages.
 const CLUSTER_SYNC_INTERVAL: SyncInterval = SyncInterval::Every(Duration::from_secs(120));

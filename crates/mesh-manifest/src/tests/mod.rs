@@ -398,39 +398,3 @@ fn dotted_keys_within_braces_do_not_overflow_stack() {
     assert!(from_toml::<toml::Table>(&deep(79)).is_err());
     assert_eq!(ModuleManifest::peek_name(&deep(79)).as_deref(), Some("a"));
 }
-
-#[test]
-fn patterns_match_only_events() {
-    let filters = |text: &str| {
-        let pattern = EventPattern::new(text).unwrap();
-        let filters = pattern.filters().iter().map(|f| f.as_str().to_owned());
-        filters.collect::<Vec<_>>()
-    };
-    assert_eq!(filters(">"), ["*.>"], "must not match `mesh.events.dead`");
-    assert_eq!(filters("#"), ["*.>"]);
-    assert_eq!(filters("*.>"), ["*.>"]);
-    assert_eq!(filters("mail.*"), ["mail.*"]);
-    assert_eq!(filters("mail.#"), ["mail.>"], "an event has a token after its module");
-    assert_eq!(filters("mail.letter.#"), ["mail.letter", "mail.letter.>"]);
-    assert_eq!(filters("*.*.#"), ["*.>"]);
-    assert_eq!(filters("mail.*.#"), ["mail.>"]);
-    assert_eq!(filters("*.#"), ["*.>"]);
-    for text in [
-        "", "*", "mail", "mail.", ".a", "mail.a*", "mail.a/b", "mail.é", "dead.x", "_.x", "#.a",
-        "a.>.#",
-    ] {
-        assert!(EventPattern::new(text).is_err(), "{text}");
-    }
-    let long = ["abc"; 61].join(".");
-    assert!(EventPattern::new(&long).is_ok());
-    assert_eq!(EventPattern::new(&format!("{long}.a")), Err(PatternError::TooLong { found: 245 }));
-}
-
-#[test]
-fn redundant_patterns_are_dropped() {
-    let all = ["mail.a", "mail.*", "ledger.a", "mail.>", "ledger.a"];
-    let all: Vec<EventPattern> = all.iter().map(|text| text.parse().unwrap()).collect();
-    let minimal = EventPattern::minimal_filters(&all);
-    let minimal: Vec<&str> = minimal.iter().map(|filter| filter.as_str()).collect();
-    assert_eq!(minimal, ["ledger.a", "mail.>"]);
-}

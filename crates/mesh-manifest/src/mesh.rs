@@ -3,26 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use super::{
-    Access, Bus, Diagnostic, Diagnostics, MeshFile, ModuleManifest, Provision, Requirement, Tool,
-    ToolRef,
-};
-use crate::catalog;
-use crate::identity::{Instance, Principal};
-use crate::name::{ConsumerName, EventName, ModuleName, NodeName, PersonName, ToolName};
-use crate::permissions::{
+use mesh_core::catalog;
+use mesh_core::identity::{Instance, Principal};
+use mesh_core::name::{ConsumerName, EventName, ModuleName, NodeName, PersonName, ToolName};
+use mesh_core::permissions::{
     AnnotatedPermissions, ModuleGrants, Permissions, PersonGrants, ReplyMode, ResponseBudget,
 };
-use crate::provision::is_reserved_tool;
-use crate::subject::{Filter, Subject, SubjectError};
-use crate::time::Timestamp;
-use crate::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
+use mesh_core::provision::is_reserved_tool;
+use mesh_core::subject::{Filter, Subject, SubjectError};
+use mesh_core::time::Timestamp;
+use mesh_core::tool::ToolRef;
+use mesh_core::topology::{ConsumerRef, MeshSubject, ModuleConsumers, StreamName, Topology};
+
+use super::{
+    Access, Bus, Diagnostic, Diagnostics, MeshFile, ModuleManifest, Provision, Requirement, Tool,
+};
 
 /// A mesh whose files are consistent with each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mesh {
     pub(super) file: MeshFile,
-
     pub(super) modules: BTreeMap<ModuleName, AssignedModule>,
     pub(super) people: BTreeMap<PersonName, Access>,
 
@@ -207,7 +207,7 @@ impl Mesh {
     /// Returns the errors of [`resolve`](Self::resolve).
     ///
     /// ```
-    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_manifest::{Mesh, ModuleManifest};
     ///
     /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
     /// let mail = ModuleManifest::parse("mail.toml", mail)?;
@@ -239,7 +239,16 @@ impl Mesh {
     /// Returns `TooLong` if a filter exceeds the maximum subject length once `mesh.events` is
     /// prepended.
     pub fn topology(&self) -> Result<Topology, SubjectError> {
-        let topology = Topology::for_mesh(self)?.with_event_batches(self.bus().allows_batches());
+        let legacy = self.file.legacy_modules();
+        let modules = self.modules().map(|module| ModuleConsumers {
+            names: module.consumers(),
+            consumes: &module.manifest.consumes,
+            config: module.manifest.delivery.consumer_config(),
+            legacy: legacy.contains(&module.manifest.name),
+            start_from: module.start_from,
+        });
+        let topology = Topology::for_mesh(self.nodes(), modules)?
+            .with_event_batches(self.bus().allows_batches());
         let replicas = match &self.bus().adopted {
             // Whether it is a cluster shows only on a connection. A single server keeps one replica.
             Some(server) => server.replicas.unwrap_or(3),
@@ -330,7 +339,7 @@ impl Mesh {
     ///
     /// ```
     /// use mesh_core::identity::Principal;
-    /// use mesh_core::manifest::{Mesh, ModuleManifest};
+    /// use mesh_manifest::{Mesh, ModuleManifest};
     /// use mesh_core::subject::Subject;
     ///
     /// let mail = "name = 'mail'\nversion = '1'\nemits = ['sent']";
@@ -465,7 +474,7 @@ fn toml_array<T: Display>(items: impl IntoIterator<Item = T>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::{MeshFile, ModuleManifest};
+    use crate::{MeshFile, ModuleManifest};
 
     fn mesh() -> Mesh {
         let file = "nodes = [{ name = 'n1' }, { name = 'n2' }]\n\

@@ -1,5 +1,10 @@
 //! The mesh file: nodes, assignments and people.
 
+use mesh_core::credential::LegacyModules;
+use mesh_core::name::{ConsumerName, ModuleName, NodeName, PersonName};
+use mesh_core::time::Timestamp;
+use mesh_core::tool::ToolRef;
+
 use super::bus::read_bus;
 use super::bus::read_choice;
 use super::field::{
@@ -9,10 +14,7 @@ use super::module::{read_module_name, read_tool_ref};
 use super::realms::read_realms;
 use super::sdk::read_sdks;
 use super::source::Source;
-use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Sdk, Severity, ToolRef};
-use crate::credential::LegacyModules;
-use crate::name::{ConsumerName, ModuleName, NodeName, PersonName};
-use crate::time::Timestamp;
+use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Sdk, Severity};
 
 /// A parsed mesh file.
 #[derive(Debug, Clone, PartialEq, Eq)]

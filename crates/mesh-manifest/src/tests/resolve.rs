@@ -223,7 +223,7 @@ fn duplicate_seat_claim_reports_both_lines() {
             &file(a, b),
             &[manifest_with_claim("nats"), manifest_with_claim("lavin")],
         );
-        diagnostics.map(|mesh| mesh.holder_of(&crate::name::SeatName::broker()))
+        diagnostics.map(|mesh| mesh.holder_of(&mesh_core::name::SeatName::broker()))
     };
     let errors = resolve("\"n1\"", "\"n2\"").unwrap_err();
     assert_eq!(
@@ -264,5 +264,5 @@ fn unknown_seat_gets_suggestion() {
         warnings[0].contains("unknown seat mesh-brokr (did you mean `mesh-broker`?)"),
         "{warnings:?}"
     );
-    assert_eq!(mesh.holder_of(&crate::name::SeatName::broker()), None);
+    assert_eq!(mesh.holder_of(&mesh_core::name::SeatName::broker()), None);
 }

@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use mesh_core::event::DeliverySettings;
+
 use super::*;
 
 fn manifest(lines: &str) -> String {

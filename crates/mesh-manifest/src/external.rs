@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
+use mesh_core::credential::{BrokerUrl, Fingerprint, Fingerprints, ServerAddress, ServerTrust};
+
 use super::DiagnosticKind;
 use super::bus::parse_loopback;
 use super::field::Field;
-use crate::credential::{BrokerUrl, Fingerprint, Fingerprints, ServerAddress, ServerTrust};
 
 /// The AMQP broker that a mesh runs on until a cutover moves it to NATS (protocol §7).
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,18 +1,19 @@
 //! The `[bus]` table of a mesh file.
 
+use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
+
+use mesh_core::credential::Host;
+use mesh_core::name::InstanceName;
+use mesh_core::permissions::{ReplyMode, ResponseBudget};
+use mesh_core::time::parse_duration;
+use mesh_core::topology::{EventLimits, Topology};
 
 use super::external::{AdoptedServer, AmqpBroker, read_adopted, read_amqp};
 use super::field::Field;
 use super::servers::{ClusterMember, read_servers};
 use super::{DiagnosticKind, MAX_TIMEOUT};
-use crate::credential::Host;
-use crate::name::InstanceName;
-use crate::permissions::{ReplyMode, ResponseBudget};
-use crate::text::impl_text;
-use crate::time::parse_duration;
-use crate::topology::Topology;
 
 /// The exact text that `accept_one_account` must have if `isolation` is `one-account`.
 pub const ONE_ACCOUNT_SENTENCE: &str =
@@ -22,12 +23,12 @@ pub const ONE_ACCOUNT_SENTENCE: &str =
 /// optional.
 ///
 /// ```
-/// use mesh_core::manifest::{Isolation, MeshFile};
+/// use mesh_manifest::{Isolation, MeshFile};
 ///
 /// let file = MeshFile::parse("mesh.toml", "nodes = []\n[bus]\nlisten = '10.0.0.1:4222'")?;
 /// assert_eq!(file.bus.isolation, Isolation::Split);
 /// assert_eq!(file.bus.listen.port(), 4222);
-/// # Ok::<(), mesh_core::manifest::Diagnostics>(())
+/// # Ok::<(), mesh_manifest::Diagnostics>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -112,30 +113,6 @@ pub struct Tls {
     pub cert: ConfigText,
     /// The PEM private key. Default: `tls/key.pem`.
     pub key: ConfigText,
-}
-
-/// The limits of the EVENTS stream (protocol §2).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EventLimits {
-    /// The stream size in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 1 GiB. A full
-    /// stream rejects new events. [`ServerLimits::file_store`] must cover all streams together.
-    pub max_bytes: u64,
-    /// The age at which an event is deleted, even if a consumer has not received it. From 1 s to
-    /// [`MAX_AGE`](Self::MAX_AGE). Default: the maximum, because `max_bytes` limits the disk.
-    pub max_age: Duration,
-    /// The number of stored events per subject, above which new events on that subject are
-    /// rejected. Default: 250,000. It has no effect on RabbitMQ.
-    pub max_messages_per_subject: u64,
-    /// Whether publishers may send batches, on a bus where that is faster. Default: `true`.
-    pub batches: bool,
-}
-
-impl EventLimits {
-    /// The minimum stream size, which holds several dozen of the largest events.
-    pub const MIN_BYTES: u64 = 64 * 1024 * 1024;
-    /// The upper limit of the maximum age: 90 days.
-    pub const MAX_AGE: Duration = Duration::from_secs(90 * 24 * 60 * 60);
 }
 
 /// Server and account limits.
@@ -238,17 +215,6 @@ impl Default for Tls {
     }
 }
 
-impl Default for EventLimits {
-    fn default() -> Self {
-        Self {
-            max_bytes: 1024 * 1024 * 1024,
-            max_age: Self::MAX_AGE,
-            max_messages_per_subject: 250_000,
-            batches: true,
-        }
-    }
-}
-
 impl Default for ServerLimits {
     fn default() -> Self {
         Self {
@@ -268,12 +234,12 @@ impl Default for ServerLimits {
 /// Quotes and backslashes are allowed. The configuration writer escapes them.
 ///
 /// ```
-/// use mesh_core::manifest::ConfigText;
+/// use mesh_manifest::ConfigText;
 ///
 /// assert_eq!(ConfigText::new("a \"b\"").unwrap().as_str(), "a \"b\"");
 /// assert!(ConfigText::new("a\nb").is_none());
 /// ```
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfigText(Box<str>);
 
 impl ConfigText {
@@ -305,7 +271,17 @@ impl ConfigText {
     }
 }
 
-impl_text!(ConfigText);
+impl AsRef<str> for ConfigText {
+    fn as_ref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for ConfigText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
 
 const MIB: i64 = 1024 * 1024;
 const SECOND: Duration = Duration::from_secs(1);
@@ -427,22 +403,19 @@ fn read_reply_mode(table: &Field<'_>) -> Option<ReplyMode> {
 
 fn read_events(table: &Field<'_>) -> EventLimits {
     table.expect_keys(&[], &["max_bytes", "max_age", "max_messages_per_subject", "batches"]);
-    let default = EventLimits::default();
-    EventLimits {
-        max_bytes: table
-            .get("max_bytes")
-            .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
-            .unwrap_or(default.max_bytes),
-        max_age: table
-            .get("max_age")
-            .duration(SECOND..=EventLimits::MAX_AGE)
-            .unwrap_or(default.max_age),
-        max_messages_per_subject: table
-            .get("max_messages_per_subject")
-            .integer(1..=i64::MAX)
-            .unwrap_or(default.max_messages_per_subject),
-        batches: table.get("batches").bool().unwrap_or(default.batches),
-    }
+    let mut limits = EventLimits::default();
+    limits.max_bytes = table
+        .get("max_bytes")
+        .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
+        .unwrap_or(limits.max_bytes);
+    limits.max_age =
+        table.get("max_age").duration(SECOND..=EventLimits::MAX_AGE).unwrap_or(limits.max_age);
+    limits.max_messages_per_subject = table
+        .get("max_messages_per_subject")
+        .integer(1..=i64::MAX)
+        .unwrap_or(limits.max_messages_per_subject);
+    limits.batches = table.get("batches").bool().unwrap_or(limits.batches);
+    limits
 }
 
 fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {

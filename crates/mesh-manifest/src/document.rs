@@ -17,7 +17,7 @@ use super::{MAX_FILE_BYTES, MeshFile, ModuleManifest};
 /// #[derive(serde::Deserialize)]
 /// struct File { span: std::ops::Range<u8> }
 ///
-/// let read = mesh_core::manifest::from_toml::<File>;
+/// let read = mesh_manifest::from_toml::<File>;
 /// assert_eq!(read("span = { start = 1, end = 2 }")?.span, 1..2);
 /// assert!(read("span = [1, 2, 3]").is_err());
 /// # Ok::<(), toml::de::Error>(())
@@ -53,7 +53,7 @@ impl FileKind {
     /// `assignments` for a mesh file, or at least two manifest keys for a manifest.
     ///
     /// ```
-    /// use mesh_core::manifest::FileKind;
+    /// use mesh_manifest::FileKind;
     ///
     /// assert_eq!(FileKind::detect("nodes = ["), Some(FileKind::Mesh));
     /// let misspelt = "nam = 'mail'\nversion = 1\nemits = []";

@@ -2,13 +2,13 @@
 
 use std::fmt;
 
+use mesh_core::name::SdkName;
 use serde::{Deserialize, Serialize};
 
 use super::bus::read_choice;
 use super::diagnostic::Suggestions;
 use super::field::{Field, expect_unique, strings_at_key};
 use super::{Diagnostic, DiagnosticKind, MeshFile, ModuleManifest, Severity};
-use crate::name::SdkName;
 
 /// The name of the Rust SDK, which has passed every capability and needs no entry in `sdks`.
 pub const BUILT_IN_SDK: &str = "mesh-sdk";
@@ -134,11 +134,11 @@ impl ModuleManifest {
     /// Returns the capabilities that the module needs from its SDK.
     ///
     /// ```
-    /// use mesh_core::manifest::{ModuleManifest, SdkCapability};
+    /// use mesh_manifest::{ModuleManifest, SdkCapability};
     ///
     /// let mail = ModuleManifest::parse("mail.toml", "name = 'mail'\nversion = '1'\nemits = ['sent']")?;
     /// assert_eq!(mail.used_capabilities(), [SdkCapability::Connection, SdkCapability::Events]);
-    /// # Ok::<(), mesh_core::manifest::Diagnostics>(())
+    /// # Ok::<(), mesh_manifest::Diagnostics>(())
     /// ```
     #[must_use]
     pub fn used_capabilities(&self) -> Vec<SdkCapability> {

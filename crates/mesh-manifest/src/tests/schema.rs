@@ -48,8 +48,8 @@ fn published_schemas_list_parsed_keys() {
     let check = |schema, parse: &dyn Fn(&str) -> Diagnostics| {
         assert_keys_match(&serde_json::from_str(schema).unwrap(), "", &str::to_owned, parse);
     };
-    let module = include_str!("../../../../../docs/schema/module.schema.json");
+    let module = include_str!("../../../../docs/schema/module.schema.json");
     check(module, &|text| ModuleManifest::parse("m.toml", text).unwrap_err());
-    let mesh = include_str!("../../../../../docs/schema/mesh.schema.json");
+    let mesh = include_str!("../../../../docs/schema/mesh.schema.json");
     check(mesh, &|text| MeshFile::parse("mesh.toml", text).unwrap_err());
 }
