@@ -8,9 +8,9 @@ use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::Message;
 use mesh_core::port::{
     AppendAck, AppendOptions, Backlog, Calls, Capabilities, Capability, CloseReport, Connection,
-    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Limits, Operation, PublishOptions,
-    Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
-    TransportError,
+    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Limits, Operation, PendingPublish,
+    PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState,
+    Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
@@ -161,6 +161,8 @@ impl Transport for Ports {
     delegate! {
         fn publish<'a>(self: &'a Ports, message: Message, options: PublishOptions)
             -> Result<(), TransportError>;
+        fn publish_pipelined<'a>(self: &'a Ports, message: Message, options: PublishOptions)
+            -> Result<PendingPublish, TransportError>;
         fn subscribe<'a>(self: &'a Ports, filter: Filter, options: SubscribeOptions)
             -> Result<Subscription, TransportError>;
         fn flush<'a>(self: &'a Ports, timeout: Duration) -> Result<(), TransportError>;
@@ -186,7 +188,15 @@ impl Ports {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        publish::publish(&self.handle.client, &message, &options).await
+        publish::publish(&self.handle.client, &message, &options, None).await
+    }
+
+    async fn publish_pipelined(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<PendingPublish, TransportError> {
+        publish::publish_pipelined(Arc::clone(&self.handle.client), message, options).await
     }
 
     async fn subscribe(

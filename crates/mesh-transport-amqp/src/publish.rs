@@ -1,14 +1,17 @@
 //! At-most-once publishing and durable appends.
 
+use std::future::ready;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::types::ShortString;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
+    AppendAck, AppendOptions, ErrorKind, Operation, PendingPublish, PublishOptions, TransportError,
 };
 use mesh_core::topology::{AmqpRoute, Inbox, MeshSubject, StreamName};
 use mesh_transport_util::deadline;
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::client::Client;
@@ -36,14 +39,34 @@ pub(crate) fn publication(
         properties: convert::encode_properties(message, session.user_id.as_ref(), route.persistent),
         payload: message.payload().clone(),
         mandatory: false,
+        sent: None,
     })
 }
 
-/// Publishes to current subscribers and waits for the broker's confirm.
+/// Like [`publish`], but returns once the message is on the shared channel, which keeps the order.
+/// A message that needs a trial is confirmed first.
+pub(crate) async fn publish_pipelined(
+    client: Arc<Client>,
+    message: Message,
+    options: PublishOptions,
+) -> Result<PendingPublish, TransportError> {
+    let sent = Arc::new(Notify::new());
+    let signal = Some(Arc::clone(&sent));
+    let mut publishing: PendingPublish =
+        Box::pin(async move { publish(&client, &message, &options, signal).await });
+    tokio::select! {
+        biased;
+        result = &mut publishing => result.map(|()| Box::pin(ready(Ok(()))) as _),
+        () = sent.notified() => Ok(publishing),
+    }
+}
+
+/// Publishes to current subscribers and waits for the broker's confirm. See [`Publication::sent`].
 pub(crate) async fn publish(
     client: &Client,
     message: &Message,
     options: &PublishOptions,
+    sent: Option<Arc<Notify>>,
 ) -> Result<(), TransportError> {
     const OPERATION: Operation = Operation::Publish;
     client.validate(message, OPERATION)?;
@@ -59,6 +82,7 @@ pub(crate) async fn publish(
         let session = client.slot.session(OPERATION, deadline).await?;
         let route = AmqpRoute::for_subject(message.subject());
         let mut publication = publication(OPERATION, &session, &route, message)?;
+        publication.sent = sent;
         if options.require_receiver {
             publication = publication.mandatory(correlation_id());
         }

@@ -9,9 +9,9 @@ use mesh_core::message::Message;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AppendAck, AppendOptions, Backlog, Calls, Capabilities, CloseReport, Connection,
-    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Operation, PublishOptions, Requests,
-    ServeOptions, Streams, SubscribeOptions, SubscriberState, Subscription, Transport,
-    TransportError,
+    ConnectionStates, ConsumeOptions, Deliveries, ErrorKind, Operation, PendingPublish,
+    PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions, SubscriberState,
+    Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
@@ -102,6 +102,14 @@ impl Transport for Ports {
         options: PublishOptions,
     ) -> Result<(), TransportError> {
         publish::publish(&self.handle, &message, &options).await
+    }
+
+    async fn publish_pipelined(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<PendingPublish, TransportError> {
+        publish::publish_pipelined(&self.handle, &message, &options).await
     }
 
     async fn subscribe(

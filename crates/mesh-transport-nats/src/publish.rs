@@ -10,7 +10,7 @@ use async_nats::jetstream::publish::PublishAck;
 use async_nats::message::OutboundMessage;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    AppendAck, AppendOptions, ErrorKind, Operation, PublishOptions, TransportError,
+    AppendAck, AppendOptions, ErrorKind, Operation, PendingPublish, PublishOptions, TransportError,
 };
 use mesh_core::topology::{MeshSubject, StreamName, Topology};
 use mesh_transport_util::{NatsFeature, closed_error, deadline};
@@ -41,10 +41,7 @@ pub(crate) async fn publish(
 ) -> Result<(), TransportError> {
     let operation = Operation::Publish;
     let subject = message.subject().as_str();
-    shared.validate(message, operation)?;
-    options
-        .check(message)
-        .map_err(|e| TransportError::from_message_error(e, operation, subject))?;
+    validate(shared, message, options)?;
     let in_flight = shared.slot.in_flight().begin();
     let publishing = async {
         let deadline = deadline(options.timeout);
@@ -52,16 +49,47 @@ pub(crate) async fn publish(
         let message = convert::to_nats(message);
         // The server denies reserved reply subjects regardless of the publish subject.
         let is_reserved = |reply: &str| ["$", "_R_.", "_GR_."].iter().any(|p| reply.starts_with(p));
-        let reserved_reply = message.reply.as_deref().is_some_and(is_reserved);
-        if options.require_receiver {
-            session.publish_to_subscriber(message, deadline).await
-        } else if options.confirm || reserved_reply || !session.pending.is_allowed(subject) {
-            session.publish_confirmed(message, deadline).await
+        let may_be_denied = message.reply.as_deref().is_some_and(is_reserved)
+            || !session.pending.is_allowed(subject);
+        if options.require_receiver || options.confirm || may_be_denied {
+            session.send_confirmed(message, options.require_receiver, deadline).await?.await
         } else {
             session.send_unconfirmed(operation, message, None, deadline).await
         }
     };
     in_flight.finish(publishing.await)
+}
+
+/// Queues a core NATS message, and returns its confirmation.
+pub(crate) async fn publish_pipelined(
+    shared: &Shared,
+    message: &Message,
+    options: &PublishOptions,
+) -> Result<PendingPublish, TransportError> {
+    validate(shared, message, options)?;
+    let in_flight = shared.slot.in_flight().begin_owned();
+    let sending = async {
+        let deadline = deadline(options.timeout);
+        let subject = message.subject().as_str();
+        let session =
+            shared.slot.session_for_subject(Operation::Publish, subject, deadline).await?;
+        session.send_confirmed(convert::to_nats(message), options.require_receiver, deadline).await
+    };
+    match sending.await {
+        Ok(confirmation) => Ok(Box::pin(async move { in_flight.finish(confirmation.await) })),
+        Err(error) => in_flight.finish(Err(error)),
+    }
+}
+
+fn validate(
+    shared: &Shared,
+    message: &Message,
+    options: &PublishOptions,
+) -> Result<(), TransportError> {
+    shared.validate(message, Operation::Publish)?;
+    options.check(message).map_err(|error| {
+        TransportError::from_message_error(error, Operation::Publish, message.subject().as_str())
+    })
 }
 
 /// Publishes a message to its stream and waits for the acknowledgement.

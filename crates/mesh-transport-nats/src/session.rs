@@ -66,10 +66,13 @@ use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::relay::outgoing::REJECTIONS;
 use crate::server_error::{Denial, ServerError};
 
-/// Maximum number of operations that wait for a barrier.
+/// Maximum number of confirmed publishes that wait for a barrier. Each can wait for two round trips,
+/// so this allows 40,000 a second at 50 ms.
+const MAX_CONFIRMING: usize = 4096;
+/// Maximum number of other operations that wait for a barrier.
 const MAX_AWAITING_BARRIER: usize = 100;
 /// Each of those operations may cause a denial, and the subscription to [`REJECTIONS`] must hold
-/// them all.
+/// them all, and a probe's rejection. A small capacity therefore allows fewer confirmed publishes.
 pub(crate) const MIN_SUBSCRIPTION_CAPACITY: usize = 128;
 /// How long a JetStream request goes without a response before a barrier follows it.
 const BARRIER_DELAY: Duration = Duration::from_secs(1);
@@ -111,6 +114,7 @@ pub(crate) struct Session {
     pub(crate) pending: Arc<Pending>,
     pub(crate) batcher: Batcher,
     events: Arc<Events>,
+    confirm_permits: Arc<Semaphore>,
     barrier_permits: Arc<Semaphore>,
     /// Set if the user may not subscribe to its inbox. Such a session cannot send requests.
     inbox_denied: OnceLock<TransportError>,
@@ -156,6 +160,8 @@ impl Session {
             }
             info.cluster.take_if(|_| counters.is_single.load(Ordering::Relaxed));
         }
+        let capacity = options.subscription_capacity.get().max(MIN_SUBSCRIPTION_CAPACITY);
+        let max_confirming = MAX_CONFIRMING.min(capacity - MAX_AWAITING_BARRIER - 1);
         let session = Arc::new(Self {
             id,
             server,
@@ -164,6 +170,7 @@ impl Session {
             client: client.clone(),
             pending: Arc::clone(&events.pending),
             events: Arc::clone(&events),
+            confirm_permits: Arc::new(Semaphore::new(max_confirming)),
             barrier_permits: Arc::new(Semaphore::new(MAX_AWAITING_BARRIER)),
             inbox_denied: OnceLock::new(),
             inbox,
@@ -248,22 +255,39 @@ impl Session {
         message: OutboundMessage,
         deadline: Instant,
     ) -> Result<(), TransportError> {
-        let key = rand::random();
-        self.publish(Operation::Publish, key, message, Until::Barrier, pending(), deadline).await?;
-        Ok(())
+        self.send_confirmed(message, false, deadline).await?.await
     }
 
-    /// Publishes a message and fails with `NoResponders` if it has no subscriber.
-    pub(crate) async fn publish_to_subscriber(
+    /// Queues a message, and returns a future that waits until the server has accepted or denied
+    /// it. With `require_receiver`, that fails with `NoResponders` if it has no subscriber.
+    pub(crate) async fn send_confirmed(
         &self,
         mut message: OutboundMessage,
+        require_receiver: bool,
         deadline: Instant,
-    ) -> Result<(), TransportError> {
+    ) -> Result<impl Future<Output = Result<(), TransportError>> + use<>, TransportError> {
         let operation = Operation::Publish;
         let key = rand::random();
-        self.check_inbox(operation, &message.subject)?;
-        message.reply = Some(self.inbox.echo(key).as_str().into());
-        self.publish(operation, key, message, Until::Barrier, pending(), deadline).await.map(drop)
+        let subject = message.subject.clone();
+        if require_receiver {
+            self.check_inbox(operation, &subject)?;
+            message.reply = Some(self.inbox.echo(key).as_str().into());
+        }
+        let sending = async {
+            let permit = acquire(&self.confirm_permits, operation).await?;
+            let outcome = self.register_and_enqueue(operation, key, message).await?;
+            self.pending.request_barrier(Some(key), permit);
+            Ok(outcome)
+        };
+        let outcome = with_deadline(operation, &subject, deadline, sending).await?;
+        let pending = Arc::clone(&self.pending);
+        Ok(async move {
+            let response = with_deadline(operation, &subject, deadline, outcome).await?;
+            if !is_allowed(&pending, &subject) {
+                pending.allow(&subject);
+            }
+            check_responders(operation, &subject, response).map(drop)
+        })
     }
 
     /// Sends a request and waits for the first response. `reply` builds the reply subject from a
@@ -281,9 +305,7 @@ impl Session {
         let key = rand::random();
         self.check_inbox(operation, &message.subject)?;
         message.reply = Some(reply(&self.inbox, key).as_str().into());
-        let response =
-            self.publish(operation, key, message, Until::Response, pending(), deadline).await?;
-        response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
+        self.exchange(operation, key, message, pending(), deadline).await
     }
 
     /// Sends an idempotent JetStream request, and again whenever it counts as lost, which takes at
@@ -316,9 +338,7 @@ impl Session {
                 }
             }
         });
-        let response =
-            self.publish(operation, key, first, Until::Response, resend, deadline).await?;
-        response.ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
+        self.exchange(operation, key, first, resend, deadline).await
     }
 
     /// Waits until a request that has just been queued counts as lost: for `interval`, and for as
@@ -330,30 +350,24 @@ impl Session {
         sleep(interval.saturating_sub(BARRIER_DELAY)).await;
     }
 
-    /// Sends a message and waits for its outcome. `resend` runs once the message is queued.
-    async fn publish(
+    /// Sends a request and waits for its response. `resend` runs once the request is queued.
+    async fn exchange(
         &self,
         operation: Operation,
         key: Key,
         message: OutboundMessage,
-        until: Until,
         resend: impl Future<Output = Infallible> + Send,
         deadline: Instant,
-    ) -> Outcome {
+    ) -> Result<Message, TransportError> {
         let subject = message.subject.clone();
-        // Each ack subject is used once, so caching its permission would gain nothing.
-        let allowed = is_ack_subject(&subject) || self.pending.is_allowed(&subject);
+        let allowed = is_allowed(&self.pending, &subject);
         let sending = async {
             // A request to a new subject does not wait for its barrier. The permit only bounds the
             // number of denials in flight.
-            let needs_barrier = until == Until::Barrier || !allowed;
-            let permit =
-                if needs_barrier { Some(self.barrier_permit(operation).await?) } else { None };
-            let kind = Kind::Publish { reply: message.reply.clone() };
-            let outcome = self.pending.register(key, operation, subject.clone(), kind);
-            self.enqueue(operation, &subject, message).await?;
+            let permit = if allowed { None } else { Some(self.barrier_permit(operation).await?) };
+            let outcome = self.register_and_enqueue(operation, key, message).await?;
             if let Some(permit) = permit {
-                self.pending.request_barrier((until == Until::Barrier).then_some(key), permit);
+                self.pending.request_barrier(None, permit);
             }
             tokio::select! {
                 biased;
@@ -365,13 +379,21 @@ impl Session {
         if !allowed {
             self.pending.allow(&subject);
         }
-        if response
-            .as_ref()
-            .is_some_and(|message| message.status == Some(StatusCode::NO_RESPONDERS))
-        {
-            return Err(error(ErrorKind::NoResponders, operation, &subject));
-        }
-        Ok(response)
+        check_responders(operation, &subject, response)?
+            .ok_or_else(|| TransportError::new(ErrorKind::Broker, operation))
+    }
+
+    async fn register_and_enqueue(
+        &self,
+        operation: Operation,
+        key: Key,
+        message: OutboundMessage,
+    ) -> Result<Registration, TransportError> {
+        let subject = message.subject.clone();
+        let kind = Kind::Publish { reply: message.reply.clone() };
+        let outcome = self.pending.register(key, operation, subject.clone(), kind);
+        self.enqueue(operation, &subject, message).await?;
+        Ok(outcome)
     }
 
     /// Subscribes and waits until the server has accepted the subscription.
@@ -489,8 +511,7 @@ impl Session {
         &self,
         operation: Operation,
     ) -> Result<OwnedSemaphorePermit, TransportError> {
-        let permit = Arc::clone(&self.barrier_permits).acquire_owned().await;
-        permit.map_err(|_| TransportError::new(ErrorKind::Disconnected, operation))
+        acquire(&self.barrier_permits, operation).await
     }
 
     fn check_inbox(&self, operation: Operation, subject: &str) -> Result<(), TransportError> {
@@ -501,11 +522,27 @@ impl Session {
     }
 }
 
-/// The event that completes a publish.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Until {
-    Barrier,
-    Response,
+async fn acquire(
+    permits: &Arc<Semaphore>,
+    operation: Operation,
+) -> Result<OwnedSemaphorePermit, TransportError> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    permit.map_err(|_| TransportError::new(ErrorKind::Disconnected, operation))
+}
+
+fn is_allowed(pending: &Pending, subject: &str) -> bool {
+    // Each ack subject is used once, so caching its permission would gain nothing.
+    is_ack_subject(subject) || pending.is_allowed(subject)
+}
+
+/// Turns the server's "no responders" status into an error.
+fn check_responders(operation: Operation, subject: &str, response: Option<Message>) -> Outcome {
+    match response {
+        Some(message) if message.status == Some(StatusCode::NO_RESPONDERS) => {
+            Err(error(ErrorKind::NoResponders, operation, subject))
+        }
+        response => Ok(response),
+    }
 }
 
 async fn with_deadline<T>(

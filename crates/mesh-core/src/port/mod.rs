@@ -38,4 +38,4 @@ pub use options::{
 pub use requests::{Call, Calls, Replier, Requests};
 pub use state::{CloseReport, ConnectionState, ConnectionStates, CutoverState};
 pub use streams::{AppendAck, Backlog, Deliveries, Streams, SubscriberState};
-pub use transport::{Subscription, Transport};
+pub use transport::{PendingPublish, Subscription, Transport};

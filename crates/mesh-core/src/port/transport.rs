@@ -1,4 +1,6 @@
 use std::fmt;
+use std::future::ready;
+use std::pin::Pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,6 +14,10 @@ use crate::subject::Filter;
 
 /// The stream of messages returned by [`Transport::subscribe`].
 pub type Subscription = Incoming<Message>;
+
+/// The outcome of a [pipelined publish](Transport::publish_pipelined). Dropping it does not cancel
+/// the publish.
+pub type PendingPublish = Pin<Box<dyn Future<Output = Result<(), TransportError>> + Send>>;
 
 /// At-most-once publish/subscribe. Messages go to current subscribers and are not stored.
 #[async_trait]
@@ -54,7 +60,8 @@ pub trait Transport: Send + Sync + fmt::Debug {
     /// - `publish_reaches_every_subscriber`: each matching subscription receives the message once.
     /// - `publish_preserves_message`: the payload (even if empty), the headers with their case, and
     ///   the reply address are unchanged. Header order is not significant and may change.
-    /// - `publish_preserves_order_per_publisher`: messages from one task arrive in order.
+    /// - `publish_preserves_order_per_publisher`: messages from one task arrive in order. Concurrent
+    ///   calls have no order; see [`publish_pipelined`](Self::publish_pipelined).
     /// - `publish_without_subscribers_is_accepted`: the call succeeds, and nothing is sent to the
     ///   message's reply address.
     /// - `publish_requiring_receiver_fails_without_subscriber`: with `require_receiver`, the call
@@ -87,6 +94,28 @@ pub trait Transport: Send + Sync + fmt::Debug {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError>;
+
+    /// Like a [confirmed](PublishOptions::confirm) [`publish`](Self::publish), but returns as soon as
+    /// the message has its place in the order, so that the next need not wait for a round trip. The
+    /// caller limits how many messages are pending.
+    ///
+    /// Either this call or the returned future reports a failure, within the one `timeout`. A failed
+    /// message is never resent, because it could then follow a later one.
+    ///
+    /// The default implementation waits for the confirmation before it returns.
+    ///
+    /// - `publish_pipelined_preserves_order`: messages on one subject arrive in the order of the
+    ///   calls, if each call starts after the previous one has returned.
+    /// - `publish_pipelined_correlates_results`: with `require_receiver`, each pending message gets
+    ///   its own result. \[`ReceiverCheck`]
+    async fn publish_pipelined(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<PendingPublish, TransportError> {
+        self.publish(message, PublishOptions { confirm: true, ..options }).await?;
+        Ok(Box::pin(ready(Ok(()))))
+    }
 
     /// Subscribes to the subjects that match `filter`.
     ///

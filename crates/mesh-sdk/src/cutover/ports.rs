@@ -1,5 +1,6 @@
 //! Selects the broker for each operation.
 
+use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,8 +14,8 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AppendAck, AppendOptions, Backlog, Calls, Capabilities, Capability, CloseReport,
     ConnectionState, ConnectionStates, ConsumeOptions, CutoverState, Deliveries, ErrorKind,
-    Incoming, Operation, PublishOptions, Requests, ServeOptions, Streams, SubscribeOptions,
-    SubscriberState, Subscription, Transport, TransportError,
+    Incoming, Operation, PendingPublish, PublishOptions, Requests, ServeOptions, Streams,
+    SubscribeOptions, SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
@@ -132,6 +133,24 @@ impl Transport for Ports {
             }
             _ => result,
         }
+    }
+
+    async fn publish_pipelined(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<PendingPublish> {
+        let (Route::Source(side) | Route::Target(side)) = self.0.route() else {
+            // The outcome on one broker decides whether the other is tried.
+            self.publish(message, PublishOptions { confirm: true, ..options }).await?;
+            return Ok(Box::pin(ready(Ok(()))));
+        };
+        let guard = side.operations.begin_owned();
+        let pending = side.connection.transport().publish_pipelined(message, options).await?;
+        Ok(Box::pin(async move {
+            let _guard = guard;
+            pending.await
+        }))
     }
 
     async fn subscribe(&self, filter: Filter, options: SubscribeOptions) -> Result<Subscription> {

@@ -4,13 +4,14 @@
 //! there. So the first message with a routing key is sent alone on a *trial* channel, and later ones
 //! are pipelined on a *shared* channel. If the shared channel is closed anyway, its unconfirmed
 //! messages are resent individually on trial channels, where each gets its own result. Requests
-//! must never be sent twice, so they have a separate shared channel and are not resent.
+//! must never be sent twice, so they have a separate shared channel and are not resent. Nor are
+//! pipelined publishes, which would lose their order.
 //!
 //! A reply needs no confirm if the broker has already accepted its route and its size, because the
 //! responder can do nothing about any other failure. Such replies have a third shared channel. If the
 //! broker closes it, the session confirms all later replies, which reports the cause.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
@@ -27,7 +28,7 @@ use mesh_core::topology::AmqpExchange;
 use mesh_transport_util::closed_error;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
-use tokio::sync::{OnceCell, OwnedMutexGuard, Semaphore};
+use tokio::sync::{Notify, OnceCell, OwnedMutexGuard, Semaphore};
 use tokio::time::Instant;
 
 use super::Session;
@@ -39,6 +40,9 @@ use crate::error::{is_channel_error, session_lost};
 const MAX_ROUTES: usize = 4096;
 /// The maximum number of trial channels in use at once (see the module documentation).
 const MAX_TRIALS: usize = 32;
+/// The maximum number of unconfirmed pipelined messages. They have a window of their own, so that a
+/// busy pipeline does not delay other publishes.
+const MAX_PIPELINED: usize = 4096;
 
 /// An exchange and a routing key.
 type Route = (AmqpExchange, ShortString);
@@ -51,6 +55,8 @@ pub(crate) struct Publication {
     pub(crate) payload: Bytes,
     /// Whether to report an unroutable message. Requires a unique correlation ID.
     pub(crate) mandatory: bool,
+    /// Set for a pipelined publish, and notified when the message is on the shared channel.
+    pub(crate) sent: Option<Arc<Notify>>,
 }
 
 impl Publication {
@@ -79,7 +85,9 @@ pub(crate) enum Confirmation {
 /// The publishing state of a session.
 #[derive(Debug)]
 pub(super) struct Publisher {
-    accepted_routes: RwLock<HashSet<Route>>,
+    /// Each message on a shared channel holds its route's `Arc`. Such a route is not evicted, because
+    /// its next message would then take a trial channel, and could overtake that one.
+    accepted_routes: RwLock<HashMap<Route, Arc<()>>>,
     shared: Cached<Channel>,
     requests: Cached<Channel>,
     replies: OnceCell<Arc<Channel>>,
@@ -95,6 +103,7 @@ pub(super) struct Publisher {
     /// One permit for each unconfirmed message.
     window: Arc<Semaphore>,
     window_size: usize,
+    pipeline_window: Arc<Semaphore>,
     pub(super) returns: Arc<Returns>,
     runtime: Handle,
 }
@@ -113,6 +122,7 @@ impl Publisher {
             idle_trial_channels: Mutex::default(),
             window: Arc::new(Semaphore::new(window_size)),
             window_size,
+            pipeline_window: Arc::new(Semaphore::new(MAX_PIPELINED)),
             returns: Arc::default(),
             runtime: Handle::current(),
         }
@@ -121,6 +131,7 @@ impl Publisher {
     /// Returns whether no message is waiting for its confirm.
     pub(super) fn is_idle(&self) -> bool {
         self.window.available_permits() == self.window_size
+            && self.pipeline_window.available_permits() == MAX_PIPELINED
     }
 
     /// Waits for the earlier trials of `route`.
@@ -143,16 +154,16 @@ impl Publisher {
         reply.payload.len() <= self.accepted_size.load(Ordering::Relaxed)
     }
 
-    fn is_accepted(&self, route: &Route) -> bool {
-        self.accepted_routes.read().contains(route)
+    fn accepted(&self, route: &Route) -> Option<Arc<()>> {
+        self.accepted_routes.read().get(route).cloned()
     }
 
     fn accept(&self, route: &Route) {
         let mut routes = self.accepted_routes.write();
         if routes.len() >= MAX_ROUTES {
-            routes.clear();
+            routes.retain(|_, users| Arc::strong_count(users) > 1);
         }
-        routes.insert(route.clone());
+        routes.entry(route.clone()).or_default();
     }
 }
 
@@ -204,10 +215,12 @@ impl Session {
         publication: &Publication,
     ) -> Result<Confirmation, TransportError> {
         let publisher = &self.publisher;
-        if !publisher.is_accepted(&publication.route) {
+        let mut accepted = publisher.accepted(&publication.route);
+        if accepted.is_none() {
             let _guard = publisher.lock_route(&publication.route).await;
             // An earlier trial may have used the same route.
-            if !publisher.is_accepted(&publication.route) {
+            accepted = publisher.accepted(&publication.route);
+            if accepted.is_none() {
                 return Box::pin(self.trial_or_declare(operation, deadline, publication)).await;
             }
         }
@@ -228,7 +241,7 @@ impl Session {
         } else {
             shared.get_or_create(operation, deadline, open).await?
         };
-        let error = match self.send(channel, operation, publication).await? {
+        let error = match self.send(channel, operation, publication, &publication.sent).await? {
             Ok(confirmation) => return Ok(confirmation),
             Err(error) => error,
         };
@@ -258,9 +271,9 @@ impl Session {
         if cause.kind() == ErrorKind::TooLarge && cause.to_string().contains(&own_size) {
             return Err(cause);
         }
-        if operation == Operation::Request && !unsent {
+        if (operation == Operation::Request || publication.sent.is_some()) && !unsent {
             return Err(TransportError::new(ErrorKind::Disconnected, operation)
-                .with_detail("the broker closed the request channel before confirming this request")
+                .with_detail("the broker closed the channel before confirming this message")
                 .with_source(cause));
         }
         Ok(())
@@ -300,7 +313,7 @@ impl Session {
             }
         };
         let confirmation = self
-            .send(Arc::clone(&channel), operation, publication)
+            .send(Arc::clone(&channel), operation, publication, &None)
             .await?
             .map_err(|error| self.status.convert(&error, operation))
             .inspect_err(|error| self.record_error(error))?;
@@ -325,7 +338,7 @@ impl Session {
         publication: Publication,
     ) -> Result<(), TransportError> {
         let _guard = self.publisher.lock_route(&publication.route).await;
-        if self.publisher.is_accepted(&publication.route) {
+        if self.publisher.accepted(&publication.route).is_some() {
             return Ok(());
         }
         let properties = BasicProperties::default()
@@ -353,19 +366,24 @@ impl Session {
         Ok(channel)
     }
 
-    /// Waits for a permit from the publish window, sends the message and waits for its confirm.
+    /// Waits for a permit from the publish window, sends the message, notifies `sent` and waits for
+    /// the confirm.
     async fn send(
         &self,
         channel: Arc<Channel>,
         operation: Operation,
         publication: &Publication,
+        sent: &Option<Arc<Notify>>,
     ) -> Result<lapin::Result<Confirmation>, TransportError> {
-        let permit = Arc::clone(&self.publisher.window).acquire_owned().await;
+        let Publisher { window, pipeline_window, runtime, .. } = &self.publisher;
+        let window = if sent.is_some() { pipeline_window } else { window };
+        let permit = Arc::clone(window).acquire_owned().await;
         let permit = permit.map_err(|_| closed_error(operation))?;
-        let Publication { route: (exchange, key), properties, payload, mandatory } =
+        let Publication { route: (exchange, key), properties, payload, mandatory, .. } =
             publication.clone();
         let watched = mandatory.then(|| properties.correlation_id().clone()).flatten();
         let returns = Arc::clone(&self.publisher.returns);
+        let signal = sent.clone();
         let future = async move {
             let _permit = permit;
             if let Some(id) = &watched {
@@ -374,7 +392,10 @@ impl Session {
             let options = BasicPublishOptions { mandatory, immediate: false };
             let exchange = exchange.as_str().into();
             let confirm = async {
-                channel.basic_publish(exchange, key, options, &payload, properties).await?.await
+                let confirm =
+                    channel.basic_publish(exchange, key, options, &payload, properties).await?;
+                signal.inspect(|sent| sent.notify_one());
+                confirm.await
             };
             let confirm = confirm.await;
             let returned = watched.is_some_and(|id| returns.take(id.as_str()));
@@ -384,8 +405,11 @@ impl Session {
                 false => Confirmation::Ack,
             })
         };
-        Ok(PendingConfirm { future: Some(Box::pin(future)), runtime: &self.publisher.runtime }
-            .await)
+        if sent.is_some() {
+            // The caller may send more before it awaits this, so a task returns the permit.
+            return runtime.spawn(future).await.map_err(|_| closed_error(operation));
+        }
+        Ok(PendingConfirm { future: Some(Box::pin(future)), runtime }.await)
     }
 }
 

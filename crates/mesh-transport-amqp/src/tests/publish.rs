@@ -18,7 +18,7 @@ const CHANNEL_IDS: usize = 2047;
 fn publication(exchange: AmqpExchange, key: &str, body: impl Into<bytes::Bytes>) -> Publication {
     let route = (exchange, key.into());
     let properties = BasicProperties::default();
-    Publication { route, properties, payload: body.into(), mandatory: false }
+    Publication { route, properties, payload: body.into(), mandatory: false, sent: None }
 }
 
 async fn send(

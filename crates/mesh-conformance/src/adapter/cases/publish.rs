@@ -1,16 +1,19 @@
 //! Cases for `Transport::publish`.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 
 use futures_util::future::join_all;
 use mesh_core::message::{HeaderValue, Headers, Message};
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Capability, Connection, ErrorKind, Limits, Subscription};
+use mesh_core::port::{
+    Capability, Connection, ErrorKind, Limits, PendingPublish, PublishOptions, Subscription,
+};
 use mesh_testkit::fixtures::{header, message, module, permissions, subject};
 
 use crate::adapter::context::{
-    Case, CaseResult, Context, Fixture, case, ensure, ensure_closed, ensure_eq, ensure_error,
-    ensure_same_message, ensure_unsupported, payload_text,
+    Case, CaseResult, Context, Failure, Fixture, case, ensure, ensure_closed, ensure_eq,
+    ensure_error, ensure_same_message, ensure_unsupported, payload_text,
 };
 
 pub(super) const CASES: &[Case] = &[
@@ -29,6 +32,8 @@ pub(super) const CASES: &[Case] = &[
     case!(publish_with_reserved_reply_address_is_denied, Permissions),
     case!(publish_after_close_is_closed),
     case!(publish_correlates_concurrent_denials, Permissions),
+    case!(publish_pipelined_preserves_order),
+    case!(publish_pipelined_correlates_results, ReceiverCheck),
 ];
 
 async fn publish_reaches_every_subscriber(context: &Context<'_>) -> CaseResult {
@@ -92,6 +97,56 @@ async fn publish_preserves_order_per_publisher(context: &Context<'_>) -> CaseRes
     let mut subscription = fixture.subscribe(&mail, "test.a").await?;
     fixture.publish_numbers(&shop, "test.a", 100).await?;
     fixture.receive_numbers(&mut subscription, 100).await
+}
+
+async fn publish_pipelined_preserves_order(context: &Context<'_>) -> CaseResult {
+    // More than an adapter's window of unconfirmed messages is likely to hold.
+    const COUNT: u64 = 400;
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
+    let mut subscription = fixture.subscribe(&mail, "test.a").await?;
+    let messages = (0..COUNT).map(|number| message("test.a", &number.to_string()));
+    let pending = pipeline(&fixture, &shop, messages, &PublishOptions::default()).await?;
+    // The order must not depend on how the results are awaited.
+    for result in fixture.with_timeout("publish", join_all(pending.into_iter().rev())).await? {
+        result?;
+    }
+    fixture.receive_numbers(&mut subscription, COUNT).await
+}
+
+async fn publish_pipelined_correlates_results(context: &Context<'_>) -> CaseResult {
+    let fixture = context.start_core().await?;
+    let mail = fixture.connect_module("mail").await?;
+    let shop = fixture.connect_module("shop").await?;
+    let _subscription = fixture.subscribe(&mail, "test.a").await?;
+    let messages = (0..80).map(|number| message(["test.a", "test.b"][number % 2], ""));
+    let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
+    let pending = pipeline(&fixture, &shop, messages, &options).await?;
+    let results = fixture.with_timeout("publish", join_all(pending)).await?;
+    for (number, result) in results.into_iter().enumerate() {
+        match number % 2 {
+            0 => result?,
+            _ => ensure_error(result, ErrorKind::NoResponders, "publish without a subscriber")?,
+        }
+    }
+    Ok(())
+}
+
+/// Sends all `messages` without awaiting a result. An immediate failure becomes its message's result.
+async fn pipeline(
+    fixture: &Fixture,
+    connection: &Connection,
+    messages: impl Iterator<Item = Message> + Send,
+    options: &PublishOptions,
+) -> Result<Vec<PendingPublish>, Failure> {
+    let mut pending = Vec::new();
+    for message in messages {
+        let sending = connection.transport().publish_pipelined(message, options.clone());
+        let sent = fixture.with_timeout("publish", sending).await?;
+        pending.push(sent.unwrap_or_else(|error| Box::pin(ready(Err(error)))));
+    }
+    Ok(pending)
 }
 
 async fn publish_without_subscribers_is_accepted(context: &Context<'_>) -> CaseResult {

@@ -38,6 +38,8 @@ pub(super) const DEFECTS: &[CaseDefect] = &[
     ("publish_correlates_concurrent_denials", "misses denials under load"),
     ("publish_correlates_concurrent_denials", "reports the wrong subject in denials"),
     ("publish_correlates_concurrent_denials", "reports a denial to the next publish"),
+    ("publish_pipelined_preserves_order", "reorders publishes"),
+    ("publish_pipelined_correlates_results", "ignores require_receiver"),
     ("publish_after_revocation_is_denied", "ignores permission changes"),
     ("publish_after_revocation_is_denied", "disconnects on revocation"),
     ("publish_with_reserved_reply_address_is_denied", "accepts reserved reply subjects"),
