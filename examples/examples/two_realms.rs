@@ -3,32 +3,28 @@
 //! Run it with `cargo run -p mesh-examples --example two_realms`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use std::sync::Arc;
-
 use mesh_core::guard::PrefixDeny;
-use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::name::RealmName;
 use mesh_federation::edge::EdgeConfig;
 use mesh_federation::{Call, RealmClient, RealmOptions, ResolvedClient, WatchEvent};
-use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker, SystemClock};
+use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
-/// Starts a realm with its own local bus. Other realms may not access its `billing` component.
+/// Starts a realm with its own local bus. Other realms may not use paths that start with `billing`.
 async fn start_realm(
     name: &str,
     backbone: &InMemoryExactBroker,
 ) -> Result<RealmClient, Box<dyn std::error::Error>> {
-    let gateway = Principal::Gateway { name: name.parse()? };
-    let local = InMemoryFilterBroker::new(Arc::new(SystemClock::new())).connect(gateway.clone());
+    let local = InMemoryFilterBroker::default().connect_anonymous();
     let mut config = EdgeConfig::new(RealmName::new(format!("{name}.example"))?);
     config.rules = config.rules.policy(PrefixDeny::new(["billing"]));
-    let outbound = ResolvedClient::new(backbone.connect(gateway));
+    let outbound = ResolvedClient::new(backbone.connect_anonymous());
     Ok(RealmClient::start(config, outbound, local, RealmOptions::default()).await?)
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let backbone = InMemoryExactBroker::new(Arc::new(SystemClock::new()));
+    let backbone = InMemoryExactBroker::default();
     let home = start_realm("home", &backbone).await?;
     let shop = start_realm("shop", &backbone).await?;
 

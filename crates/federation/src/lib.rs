@@ -57,4 +57,4 @@ use requests::{ReplyMatch, TableClosedError};
 pub use sign::{Sign, SignError};
 #[cfg(test)]
 use state::{MemoryKv, MemoryKvLimits};
-pub use state::{OnStoreError, SharedReplayGuard, SharedReplayOptions};
+pub use state::{OnStoreError, SharedReplayGuard, SharedReplayOptions, Stores};

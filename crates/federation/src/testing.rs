@@ -17,8 +17,9 @@ use mesh_core::mx::{
 };
 use mesh_core::name::{InstanceName, RealmName};
 use mesh_core::port::{
-    Capabilities, CloseReport, Connection, ConnectionStates, ErrorKind, Operation, PublishOptions,
-    ReceiveError, RefusalReason, SubscribeOptions, Subscription, Transport, TransportError,
+    Capabilities, CloseReport, Connection, ConnectionStates, ErrorKind, Operation, PendingPublish,
+    PublishOptions, ReceiveError, RefusalReason, SubscribeOptions, Subscription, Transport,
+    TransportError,
 };
 use mesh_core::store::{
     Changes, Entry, KeyValue, Precondition, RemoveOutcome, Revision, StoreError, StoreErrorKind,
@@ -28,6 +29,7 @@ use mesh_core::subject::{Filter, Subject};
 use mesh_core::time::Timestamp;
 use mesh_testkit::clock::ManualClock;
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryExactBroker};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{ComponentHost, HostOptions, MemoryKv, MemoryKvLimits, Random as _, SeededRandom};
@@ -250,18 +252,36 @@ pub(crate) fn mailbox(name: &str, profile: Profile) -> Subject {
 }
 
 /// A transport decorator that blocks or fails operations on a subject, and ends subscriptions on
-/// demand. Its subscriptions refuse the payload `refuse`.
+/// demand, and can delay confirmations. Its subscriptions refuse the payload `refuse`.
 #[derive(Debug, Clone)]
 pub(crate) struct FaultyTransport {
     inner: Connection,
     /// Subjects whose operations fail with an error, or block if there is none.
     faults: watch::Sender<Vec<(Subject, Option<ErrorKind>)>>,
     disconnect: watch::Sender<()>,
+    latency: Arc<Mutex<Duration>>,
+    attempts: Arc<Mutex<Vec<Message>>>,
 }
 
 impl FaultyTransport {
     pub(crate) fn new(inner: Connection) -> Self {
-        Self { inner, faults: watch::Sender::new(Vec::new()), disconnect: watch::Sender::new(()) }
+        Self {
+            inner,
+            faults: watch::Sender::default(),
+            disconnect: watch::Sender::default(),
+            latency: Arc::default(),
+            attempts: Arc::default(),
+        }
+    }
+
+    /// Delivers later messages at once, but delays their results.
+    pub(crate) fn delay_results(&self, latency: Duration) {
+        *self.latency.lock() = latency;
+    }
+
+    /// Returns the messages that were published or have failed.
+    pub(crate) fn attempts(&self) -> Vec<Message> {
+        self.attempts.lock().clone()
     }
 
     pub(crate) fn connection(&self) -> Connection {
@@ -278,11 +298,6 @@ impl FaultyTransport {
     pub(crate) fn fail(&self, subject: Subject, kind: ErrorKind) -> &Self {
         self.faults.send_modify(|faults| faults.push((subject, Some(kind))));
         self
-    }
-
-    /// Returns the number of publishes in progress.
-    pub(crate) fn publishing(&self) -> usize {
-        self.faults.receiver_count()
     }
 
     pub(crate) fn unblock(&self) {
@@ -318,8 +333,27 @@ impl Transport for FaultyTransport {
         message: Message,
         options: PublishOptions,
     ) -> Result<(), TransportError> {
-        self.inject(message.subject().as_str(), Operation::Publish).await?;
-        self.inner.transport().publish(message, options).await
+        self.publish_pipelined(message, options).await?.await
+    }
+
+    async fn publish_pipelined(
+        &self,
+        message: Message,
+        options: PublishOptions,
+    ) -> Result<PendingPublish, TransportError> {
+        let mut result = self.inject(message.subject().as_str(), Operation::Publish).await;
+        self.attempts.lock().push(message.clone());
+        if result.is_ok() {
+            result = self.inner.transport().publish(message, options).await;
+        }
+        let latency = *self.latency.lock();
+        let clock = Arc::clone(self.inner.clock());
+        Ok(Box::pin(async move {
+            if !latency.is_zero() {
+                clock.sleep(latency).await;
+            }
+            result
+        }))
     }
 
     async fn subscribe(

@@ -8,6 +8,7 @@ use mesh_core::port::{
     Capabilities, Capability, Clock, Connection, ErrorKind, Limits, Operation, TransportError,
 };
 use mesh_core::topology::Account;
+use mesh_transport_util::SystemClock;
 use tokio::runtime::Handle;
 
 use crate::access::Access;
@@ -15,12 +16,24 @@ use crate::broker::{Broker, Statistics};
 use crate::connect::connection;
 use crate::users::Login;
 
+#[expect(clippy::expect_used, reason = "the name is a valid literal")]
+fn anonymous() -> Principal {
+    Principal::Gateway { name: "anonymous".parse().expect("a valid name") }
+}
+
 /// The minimal transport: at-most-once publish/subscribe on exact subjects.
 ///
 /// Wildcards and queue groups fail with `Unsupported`, and the only port is
 /// [`Transport`](mesh_core::port::Transport). Clones share the same broker.
 #[derive(Debug, Clone)]
 pub struct InMemoryExactBroker(Arc<Broker>);
+
+impl Default for InMemoryExactBroker {
+    /// Creates a broker that uses the system clock.
+    fn default() -> Self {
+        Self::new(Arc::new(SystemClock::new()))
+    }
+}
 
 impl InMemoryExactBroker {
     /// Creates a broker that uses `clock`.
@@ -36,6 +49,12 @@ impl InMemoryExactBroker {
         connection(self.0.connect(principal, Account::Single, None, Access::default()))
     }
 
+    /// Connects as the gateway `anonymous`, for code that does not depend on its principal.
+    #[must_use]
+    pub fn connect_anonymous(&self) -> Connection {
+        self.connect(anonymous())
+    }
+
     /// Returns the current statistics.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
@@ -48,6 +67,13 @@ impl InMemoryExactBroker {
 /// Clones share the same broker.
 #[derive(Debug, Clone)]
 pub struct InMemoryFilterBroker(Arc<Broker>);
+
+impl Default for InMemoryFilterBroker {
+    /// Creates a broker that uses the system clock.
+    fn default() -> Self {
+        Self::new(Arc::new(SystemClock::new()))
+    }
+}
 
 impl InMemoryFilterBroker {
     /// Creates a broker that uses `clock`.
@@ -79,6 +105,12 @@ impl InMemoryFilterBroker {
         connection(self.0.connect(principal, Account::Single, None, Access::default()))
     }
 
+    /// Connects as the gateway `anonymous`, for code that does not depend on its principal.
+    #[must_use]
+    pub fn connect_anonymous(&self) -> Connection {
+        self.connect(anonymous())
+    }
+
     /// Returns the current statistics.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
@@ -93,6 +125,13 @@ impl InMemoryFilterBroker {
 /// the tokio runtime of the first connection.
 #[derive(Debug, Clone)]
 pub struct InMemoryDurableBroker(pub(crate) Arc<Broker>);
+
+impl Default for InMemoryDurableBroker {
+    /// Creates a broker that uses the system clock.
+    fn default() -> Self {
+        Self::new(Arc::new(SystemClock::new()))
+    }
+}
 
 impl InMemoryDurableBroker {
     /// Creates a broker that uses `clock` and the default options.

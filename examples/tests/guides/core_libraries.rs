@@ -42,7 +42,7 @@ fn addresses_and_envelopes() -> Result<(), Box<dyn Error>> {
 }
 
 use mesh_core::guard::{Guard, GuardResult, Inbound, Now, Refusal, Stage};
-use mesh_core::mx::{EdgeCode, MxPath};
+use mesh_core::mx::EdgeCode;
 
 /// Lets only `bank.example` reach the component `billing`.
 #[derive(Debug)]
@@ -58,9 +58,9 @@ impl Guard for BillingGuard {
     }
 
     fn check(&self, inbound: &Inbound<'_>, _now: Now) -> GuardResult {
-        let path = inbound.to_path.unwrap_or_default();
-        let is_billing = MxPath::new(path).is_ok_and(|path| path.component_path() == "billing");
-        if is_billing && inbound.from_realm != Some("bank.example") {
+        let is_billing = inbound.path().is_some_and(|path| path.component_path() == "billing");
+        let is_bank = inbound.sender().is_some_and(|realm| realm.as_str() == "bank.example");
+        if is_billing && !is_bank {
             let code = EdgeCode::PolicyDenied.as_str();
             return GuardResult::Refuse(Refusal::with_reply(code, "billing is for the bank"));
         }
@@ -132,17 +132,12 @@ async fn federate(bus: Connection) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-use std::sync::Arc;
-
-use mesh_core::identity::Principal;
-use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker, SystemClock};
+use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
 #[tokio::test]
 async fn gateway_runs_in_memory() -> Result<(), Box<dyn Error>> {
-    let clock = Arc::new(SystemClock::new());
-    let gateway = Principal::Gateway { name: "g1".parse()? };
-    federate(InMemoryExactBroker::new(clock.clone()).connect(gateway.clone())).await?;
-    federate(InMemoryFilterBroker::new(clock).connect(gateway)).await
+    federate(InMemoryExactBroker::default().connect_anonymous()).await?;
+    federate(InMemoryFilterBroker::default().connect_anonymous()).await
 }
 
 pub(crate) async fn federate_at(url: &str) -> Result<(), Box<dyn Error>> {
@@ -163,8 +158,7 @@ impl Guard for PrefixGuard {
     }
 
     fn check(&self, inbound: &Inbound<'_>, now: Now) -> GuardResult {
-        let path = inbound.to_path.unwrap_or_default();
-        let is_billing = path.starts_with("billing.");
+        let is_billing = inbound.path().is_some_and(|path| path.as_str().starts_with("billing."));
         if is_billing { BillingGuard.check(inbound, now) } else { GuardResult::Pass }
     }
 }
@@ -181,9 +175,8 @@ fn planted_bug_is_found_and_shrunk() {
 /// The code in `docs/guides/backbone.md`.
 #[tokio::test]
 async fn realms_that_send_on_different_backbones_reach_each_other() -> Result<(), Box<dyn Error>> {
-    let gateway = Principal::Gateway { name: "g1".parse()? };
-    let broker = |()| InMemoryFilterBroker::new(Arc::new(SystemClock::new()));
-    let [rabbitmq, nats, local] = [(); 3].map(broker).map(|it| it.connect(gateway.clone()));
+    let [rabbitmq, nats, local] =
+        [(); 3].map(|()| InMemoryFilterBroker::default().connect_anonymous());
     let config = EdgeConfig::new("acme.example".parse()?);
     let mut swapped = RealmOptions::default();
     swapped.gateway.also_listen = Some(rabbitmq.clone());
@@ -198,5 +191,39 @@ async fn realms_that_send_on_different_backbones_reach_each_other() -> Result<()
     let mut sales = acme.watch("matrix://shop.example/stock.emits.sold").await?;
     shop.emit(&"stock.emits.sold".parse()?, &RawJson::NULL).await?;
     assert!(matches!(sales.next().await, mesh_federation::WatchEvent::Event(_)));
+    Ok(())
+}
+
+/// The code under "Run several replicas" in `docs/guides/federation.md`.
+async fn start_replica(url: &str) -> Result<RealmClient, Box<dyn Error>> {
+    let config = EdgeConfig::new("shop.example".parse()?);
+    let local = mesh_sdk::connect_endpoint(url).await?;
+    let outbound = ResolvedClient::new(local.clone());
+
+    use std::sync::Arc;
+
+    use mesh_core::store::BucketName;
+    use mesh_federation::Stores;
+    use mesh_sdk::nats::{BucketSettings, NatsKv, NatsOptions};
+
+    let server = NatsKv::connect(url, NatsOptions::default()).await?;
+    let bucket = async |name: &str| -> Result<_, Box<dyn Error>> {
+        let name = BucketName::new(name)?;
+        Ok(Arc::new(server.bucket_or_create(&name, BucketSettings::default()).await?))
+    };
+    let state = Stores {
+        leases: bucket("leases").await?,
+        sessions: bucket("sessions").await?,
+        replay: bucket("replay").await?,
+    };
+    let options = RealmOptions { state: Some(state), ..RealmOptions::default() };
+    let shop = RealmClient::start(config, outbound, local, options).await?;
+    Ok(shop)
+}
+
+pub(crate) async fn start_replicas_at(url: &str) -> Result<(), Box<dyn Error>> {
+    let replicas = [start_replica(url).await?, start_replica(url).await?];
+    let is_forwarding = |it: &RealmClient| it.lease_status().is_some_and(|it| it.forwarding);
+    assert_eq!(replicas.each_ref().map(is_forwarding), [true, false]);
     Ok(())
 }

@@ -92,6 +92,7 @@ async fn run_url_examples(url: &str) {
 async fn url_examples_run_on_an_unconfigured_nats_server() {
     let nats = NatsServer::launch(NatsConfig::new().jetstream()).await.unwrap();
     run_url_examples(&nats.url()).await;
+    crate::core_libraries::start_replicas_at(&nats.url()).await.unwrap();
 }
 
 #[tokio::test]

@@ -84,5 +84,7 @@ fn testing_your_mesh() {
 
 #[test]
 fn federation() {
-    assert_snippets("federation.md", &["examples/realm_bridge.rs", "examples/two_realms.rs"]);
+    let sources =
+        ["examples/realm_bridge.rs", "examples/two_realms.rs", "tests/guides/core_libraries.rs"];
+    assert_snippets("federation.md", &sources);
 }

@@ -62,7 +62,7 @@ impl Harness {
         let mut config = EdgeConfig::new(RealmName::new("acme.com")?);
         config.limits.pending = MAX_PENDING;
         config.include_inbound_envelope = true;
-        config.rules.rate.per_realm = Quota::new(2, 8).ok_or("a quota")?;
+        config.rules.rate.per_realm = Quota::per_second(8.try_into()?).with_burst(2.try_into()?);
         config.rules = config.rules.policy(PrefixDeny::new(["admin"]));
         let now = Now { wall: Timestamp::from_millis(1_000), monotonic: Duration::ZERO };
         let edge = Edge::new(config, Arc::new(SeededRandom::new(1)))?;

@@ -1,9 +1,9 @@
 //! Leases and sessions, end to end. Their rules are tested in `mesh-federation`.
 
 use mesh_core::mx::MsgType;
+use mesh_federation::WatchEvent;
 use mesh_federation::lease::FederationOptions;
-use mesh_federation::session::{SessionDirectory, SessionLimits, SessionsFacade};
-use mesh_federation::{OsRandom, WatchEvent};
+use mesh_federation::session::{SessionOptions, SessionsFacade};
 use serde_json::Value;
 
 use crate::fixture::*;
@@ -146,14 +146,8 @@ async fn push_reaches_every_session_of_principal(backend: Backend) {
     let network = start(backend, &clock).await;
     let acme = network.realm(0);
     let gateway = Gateway::start(acme).await;
-    let directory = SessionDirectory::open(Arc::new(clock), SessionLimits::default(), None);
-    let directory = Arc::new(directory.await.unwrap());
-    let random = Arc::new(OsRandom::new());
-    let policy = Arc::new(mesh_core::guard::PrefixDeny::new(["admin"]));
-    let facade =
-        SessionsFacade::start(&acme.host(), acme.backbone.clone(), directory, policy, None, random)
-            .await
-            .unwrap();
+    let options = SessionOptions::default();
+    let facade = SessionsFacade::start(&acme.host(), acme.backbone.clone(), options).await.unwrap();
     let mut peers = [Peer::listen(network.realm(1)).await, Peer::listen(network.realm(2)).await];
     for (tabs, (peer, profile)) in (1..).zip(peers.iter_mut().zip(PROFILES)) {
         let mut reply = Value::Null;

@@ -72,7 +72,10 @@ async fn hostile_peer_does_not_affect_listed_peer(backend: Backend) {
     let guard =
         SharedReplayGuard::new(bucket, acme.clone(), clock, &OsRandom::new(), <_>::default());
     let mut rules = EdgeRules::default().async_guard(Mode::Enforce, guard);
-    rules.rate.listed.insert(realm("matrix-3"), Quota::new(40, 1).unwrap());
+    rules.rate.listed.insert(
+        realm("matrix-3"),
+        Quota::per_second(1.try_into().unwrap()).with_burst(40.try_into().unwrap()),
+    );
     home.gateway.reload(rules).unwrap();
 
     let mut hostile = network.nats().raw("gateway.g1").await.unwrap();
@@ -142,7 +145,7 @@ async fn malformed_messages_are_counted(backend: Backend) {
 async fn forged_realms_do_not_starve_listed_ones(backend: Backend) {
     let (network, home) = start(backend).await;
     let mut rules = EdgeRules::default();
-    let quota = Quota::new(1_000, 1_000).unwrap();
+    let quota = Quota::per_second(1_000.try_into().unwrap()).with_burst(1_000.try_into().unwrap());
     rules.rate.listed.insert(realm("matrix-3"), quota);
     home.gateway.reload(rules).unwrap();
     let flood = Peer::without_subscriptions(network.realm(1));

@@ -100,7 +100,7 @@ async fn rate_limited_request_can_be_retried(backend: Backend) {
     let clock = ManualClock::new();
     let network = start(backend, &clock).await;
     let mut rules = EdgeRules::default();
-    rules.rate.per_realm = Quota::new(2, 1).unwrap();
+    rules.rate.per_realm = Quota::per_second(1.try_into().unwrap());
     let mut home = Gateway::with_rules(network.realm(0), rules).await;
     let calls = register_counter(&mut home).await;
     let mut peer = Peer::listen(network.realm(1)).await;

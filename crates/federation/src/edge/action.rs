@@ -51,6 +51,20 @@ pub struct DroppedMessage {
     pub guard: &'static str,
     /// The reason.
     pub reason: Cow<'static, str>,
+    pub(super) cause: DropCause,
+}
+
+/// Why a message was dropped, as far as that matters to the sink of an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DropCause {
+    /// The message was never valid for this realm.
+    Invalid,
+    /// It was a duplicate, or the gateway had no capacity to find that out.
+    PossibleDuplicate,
+    /// It was above the sender's quota.
+    RateLimited,
+    /// A guard after the rate limit denied it. That guard may exempt watched events.
+    Denied,
 }
 
 /// A request to publish on the local bus. It is already registered as pending, so even an immediate

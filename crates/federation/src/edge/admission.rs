@@ -11,11 +11,11 @@ use mesh_core::port::Clock;
 use mesh_core::subject::Subject;
 
 use super::action::{
-    Action, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply, PendingCheck,
+    Action, DropCause, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply, PendingCheck,
 };
 use super::decisions::{DecisionRecord, MessageSummary};
 use super::engine::Edge;
-use super::guard_set::{GuardContext, Progress};
+use super::guard_set::{GuardContext, GuardSet, Progress};
 use super::incoming::IncomingMessage;
 use super::pending::Caller;
 use crate::counters::increment;
@@ -27,7 +27,7 @@ use crate::remote::is_watch_path;
 const ROUTE: &str = "route";
 
 /// The guard name reported when a concurrency limit is reached.
-const OVERLOAD: &str = "overload";
+pub(super) const OVERLOAD: &str = "overload";
 
 /// The routing decision for a message that passed all guards.
 enum Route<'a> {
@@ -265,7 +265,7 @@ impl Edge {
             }
             _ => None,
         };
-        reply.unwrap_or_else(|| self.dropped(outcome))
+        reply.unwrap_or_else(|| self.dropped(&context.guards, outcome))
     }
 
     /// Builds the error reply to a request that was not forwarded, if it has a valid reply address.
@@ -305,14 +305,16 @@ impl Edge {
         guard: &str,
         now: Now,
     ) {
-        // A rate-limited event is lost. One refused by a replay guard, or by overload before that
-        // guard, may be a duplicate.
-        let at_least = u64::from(guard == "rate");
+        let at_least = match context.guards.cause(guard) {
+            DropCause::RateLimited => 1,
+            DropCause::PossibleDuplicate => 0,
+            // Only a watch has asked for such an event. It was never valid for another sink.
+            DropCause::Invalid | DropCause::Denied => {
+                self.report_to_watch(event, 0);
+                return;
+            }
+        };
         if self.report_to_watch(event, at_least) {
-            return;
-        }
-        // Events refused by other guards were never valid for the sink.
-        if !matches!(guard, "rate" | OVERLOAD | "replay" | "shared-replay") {
             return;
         }
         // The policy has not seen this event, and a notice must not reach a sink that it closes.
@@ -324,13 +326,14 @@ impl Edge {
         }
     }
 
-    pub(super) fn dropped<'a>(&self, outcome: Outcome) -> Action<'a> {
+    pub(super) fn dropped<'a>(&self, guards: &GuardSet, outcome: Outcome) -> Action<'a> {
         increment(&self.counters.dropped);
-        Action::Drop(match outcome {
-            Outcome::Drop { guard, reason } => DroppedMessage { guard, reason },
-            Outcome::Nack { guard, message, .. } => DroppedMessage { guard, reason: message },
-            Outcome::Pass => DroppedMessage { guard: ROUTE, reason: "no route".into() },
-        })
+        let (guard, reason) = match outcome {
+            Outcome::Drop { guard, reason } => (guard, reason),
+            Outcome::Nack { guard, message, .. } => (guard, message),
+            Outcome::Pass => (ROUTE, "no route".into()),
+        };
+        Action::Drop(DroppedMessage { guard, reason, cause: guards.cause(guard) })
     }
 
     fn record_decision(&self, context: &GuardContext<'_>, outcome: &Outcome, now: Now) {

@@ -13,7 +13,10 @@ use parking_lot::RwLock;
 
 use super::facade_policy::{FacadePolicy, FacadeRules};
 use super::guards::{EdgeRules, RulesError};
-use crate::{ListedRealms, OsRandom, PendingRequests, Random, Sign};
+use crate::{
+    ListedRealms, OsRandom, PendingRequests, Random, SharedReplayGuard, SharedReplayOptions, Sign,
+    Stores,
+};
 
 /// Configuration of an [`EdgeGateway`](super::EdgeGateway).
 #[derive(Debug)]
@@ -35,6 +38,7 @@ pub struct EdgeConfig {
     pub include_inbound_envelope: bool,
     pub(super) facade_rules: Arc<RwLock<FacadeRules>>,
     pub(super) listed: ListedRealms,
+    pub(super) shared_replay: Option<Arc<SharedReplayGuard>>,
 }
 
 impl EdgeConfig {
@@ -50,7 +54,21 @@ impl EdgeConfig {
             include_inbound_envelope: false,
             facade_rules: Arc::default(),
             listed: ListedRealms::default(),
+            shared_replay: None,
         }
+    }
+
+    /// Records replay entries in `stores` too, whatever rules a reload applies.
+    pub(crate) fn share_replay(
+        &mut self,
+        stores: &Stores,
+        clock: Arc<dyn Clock>,
+        random: &dyn Random,
+    ) {
+        let store = Arc::clone(&stores.replay);
+        let options = SharedReplayOptions::default();
+        let guard = SharedReplayGuard::new(store, self.realm.clone(), clock, random, options);
+        self.shared_replay = Some(Arc::new(guard));
     }
 
     /// Returns the policy for the lease and session facades. It starts from the current
@@ -58,7 +76,7 @@ impl EdgeConfig {
     ///
     /// A lease requires access to both its source and `_federation.accepts.subscribe`, from the policy
     /// and from the [custom guards](EdgeRules::guards) of its stage. They take the time from `clock`.
-    /// A session requires a policy that allows the session commands, even in shadow mode, and a
+    /// A session requires that any policy allows the session commands, even in shadow mode, and a
     /// principal that the realm [may assert](super::AsyncGuard::allows_principal).
     #[must_use]
     pub fn facade_policy(&self, clock: Arc<dyn Clock>) -> Arc<dyn Policy> {
@@ -147,7 +165,8 @@ pub struct GatewayOptions {
     pub reply_subscription: ReplySubscriptionMode,
     /// The table that receives replies to this realm's own requests. Default: none.
     pub pending_requests: Option<PendingRequests>,
-    /// Whether to forward replies that match no local request to the other replicas. Default: `true`.
+    /// Whether to cooperate with other replicas over the local bus: to forward the replies that match
+    /// no local request, and to report gaps and conflicts. Default: `true`.
     pub forward_replies: bool,
     /// Whether to send a [`Notice`](crate::lease::Notice) to local sinks whose events this gateway
     /// dropped or could not publish. Default: `true`.
@@ -160,19 +179,20 @@ pub struct GatewayOptions {
     pub signer: Option<Arc<dyn Sign>>,
     /// Buffer size of each mailbox subscription, in messages. Default: 1,024.
     ///
-    /// This also limits the events that wait for earlier events to be published: this many per
+    /// This also limits the events that wait for the local bus: this many per
     /// realm, and four times as many for all unlisted realms. Error replies that are being sent are
     /// limited to half as many per realm, and this many for all unlisted realms.
     pub buffer: NonZeroUsize,
     /// Maximum number of messages processed concurrently per mailbox, not counting those that wait
-    /// for a guard, an earlier event or an error reply to be sent. Default: 256.
+    /// for a guard, for the local bus to take an event, or for an error reply to be sent. Default: 256.
     pub concurrency: NonZeroUsize,
     /// How long to retry sending a reply, and how long an event waits for earlier events.
     /// Default: 5 s.
     pub send_timeout: Duration,
     /// Delay between attempts to send a reply. Default: 50 ms to 1 s.
     pub backoff: Backoff,
-    /// Interval at which expired guard state is freed and metrics are reported. Default: 5 s.
+    /// Interval at which expired guard state is freed, metrics are reported and the gateway
+    /// announces itself to its replicas. Default: 5 s.
     pub cleanup_interval: Duration,
     /// The source of IDs.
     pub random: Arc<dyn Random>,

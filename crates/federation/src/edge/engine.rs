@@ -38,7 +38,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mesh_core::guard::{ChainCounters, HashSecret, Now, ReplayGuard, Stage, Trace};
+use mesh_core::guard::{ChainCounters, HashSecret, Now, ReplayGuard, Trace};
 use mesh_core::message::Message;
 use mesh_core::mx::{
     DecodeError, EdgeCode, Envelope, ErrorBody, MailboxKind, ReplyId, ReplyMetadata, decode,
@@ -63,7 +63,7 @@ use super::pending::{Caller, PendingTable};
 use super::status::{Counters, EdgeCounters};
 use crate::counters::increment;
 use crate::limiter::{ListedRealms, RealmLimiter};
-use crate::{PendingRequests, Random};
+use crate::{PendingRequests, Random, SharedReplayGuard};
 
 /// The number of decisions buffered for a slow subscriber.
 const DECISION_BUFFER: usize = 1_024;
@@ -108,6 +108,8 @@ pub struct Edge {
     pub(super) random: Arc<dyn Random>,
     guards: RwLock<Arc<GuardSet>>,
     facade_rules: Arc<RwLock<FacadeRules>>,
+    /// Is added to the rules of every reload.
+    shared_replay: Option<Arc<SharedReplayGuard>>,
     pub(super) listed: ListedRealms,
     /// Limits the messages that wait for an asynchronous guard.
     pub(super) waiting: RealmLimiter,
@@ -130,14 +132,16 @@ impl Edge {
     pub fn new(config: EdgeConfig, random: Arc<dyn Random>) -> Result<Self, RulesError> {
         let EdgeConfig {
             realm,
-            rules,
+            mut rules,
             replay,
             limits,
             internal_timeout: timeout,
             include_inbound_envelope,
             facade_rules,
             listed,
+            shared_replay,
         } = config;
+        rules.add_shared_replay(shared_replay.as_ref());
         *facade_rules.write() = FacadeRules::from(&rules);
         limits.validate()?;
         listed.replace(rules.rate.listed.keys().cloned());
@@ -155,6 +159,7 @@ impl Edge {
             decisions: OnceLock::new(),
             losses: Losses::new(&listed),
             facade_rules,
+            shared_replay,
             listed,
             realm,
             limits,
@@ -307,7 +312,8 @@ impl Edge {
     }
 
     /// See [`EdgeGateway::reload`](super::EdgeGateway::reload).
-    pub(crate) fn reload(&self, rules: EdgeRules) -> Result<(), RulesError> {
+    pub(crate) fn reload(&self, mut rules: EdgeRules) -> Result<(), RulesError> {
+        rules.add_shared_replay(self.shared_replay.as_ref());
         let listed: Vec<_> = rules.rate.listed.keys().cloned().collect();
         let mut guards = self.guards.write();
         let facade_rules = FacadeRules::from(&rules);
@@ -364,15 +370,7 @@ impl Edge {
         &self.realm
     }
 
-    /// Returns whether a watched event that `guard` refused could pass it on the watch's replica.
-    ///
-    /// This is limited to the guards after the rate limit, or any sender could flood the local bus.
-    pub(super) fn may_exempt_watched(&self, guard: &str) -> bool {
-        let is_late = self.guard_set().stages.get(guard).is_some_and(|stage| *stage >= Stage::Rate);
-        is_late && !matches!(guard, "rate" | "shared-replay")
-    }
-
-    fn guard_set(&self) -> Arc<GuardSet> {
+    pub(super) fn guard_set(&self) -> Arc<GuardSet> {
         Arc::clone(&self.guards.read())
     }
 
@@ -393,7 +391,7 @@ impl Edge {
             outcome: outcome.clone(),
             trace: Trace::default(),
         });
-        self.dropped(outcome)
+        self.dropped(guards, outcome)
     }
 
     /// Reports lost events to the watch that `event` belongs to. Returns `false` if there is none.
@@ -431,7 +429,7 @@ impl Edge {
 }
 
 /// Returns whether a publish that failed with `kind` certainly reached no subscriber.
-fn is_undelivered(kind: ErrorKind) -> bool {
+pub(crate) fn is_undelivered(kind: ErrorKind) -> bool {
     use ErrorKind::{Closed, Denied, Full, Invalid, NoResponders, NotFound, TooLarge, Unsupported};
     matches!(
         kind,

@@ -39,10 +39,10 @@ impl Policy for FacadePolicy {
         let rules = self.rules.read();
         if inbound.to_path.is_some_and(is_session_command) {
             let asserted = rules.guards.iter().all(|guard| guard.allows_principal(inbound));
-            return match rules.sessions.as_ref().filter(|_| asserted) {
-                Some(policy) => policy.decide(inbound),
-                None => PolicyDecision::Deny("sessions are not open to this realm".into()),
-            };
+            if !asserted {
+                return PolicyDecision::Deny("sessions are not open to this realm".into());
+            }
+            return rules.sessions.as_ref().map_or(PolicyDecision::Allow, |it| it.decide(inbound));
         }
         let now = Now::from_clock(&*self.clock);
         // A realm that may no longer subscribe loses its leases. The gateway has already checked

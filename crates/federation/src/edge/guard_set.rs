@@ -24,8 +24,11 @@ use mesh_core::guard::{
 };
 use mesh_core::mx::DecodeError;
 use mesh_core::name::RealmName;
+use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
 
+use super::action::DropCause;
+use super::admission::OVERLOAD;
 use super::guards::{AccessRules, AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
 use super::incoming::IncomingMessage;
 
@@ -36,8 +39,8 @@ pub(super) struct GuardSet {
     chains: Vec<GuardChain>,
     async_guards: Vec<AsyncEntry>,
     access: AccessRules,
-    /// The stage of each guard, by its name.
-    pub(super) stages: HashMap<&'static str, Stage>,
+    /// What a refusal by each guard means, by the guard's name.
+    causes: HashMap<&'static str, DropCause>,
     realm: RealmName,
     secret: HashSecret,
     replay: Arc<ReplayGuard>,
@@ -75,10 +78,19 @@ impl GuardSet {
         // The replay cache is shared with the current set, so only valid rules may change it.
         replay.grow_for(&rules.rate);
         let access = AccessRules::from(&rules);
-        let mut stages = HashMap::from_iter(guards.iter().map(|(_, it)| (it.name(), it.stage())));
+        let cause =
+            |stage| if stage < Stage::Rate { DropCause::Invalid } else { DropCause::Denied };
+        let mut causes =
+            HashMap::from_iter(guards.iter().map(|(_, it)| (it.name(), cause(it.stage()))));
+        causes.extend([
+            (OVERLOAD, DropCause::PossibleDuplicate),
+            (replay.name(), DropCause::PossibleDuplicate),
+            (rate.name(), DropCause::RateLimited),
+        ]);
         let mut async_guards = Vec::new();
         for (mode, guard) in rules.async_guards {
-            stages.insert(guard.name(), guard.stage());
+            let shared_replay = guard.replay_store().map(|_| DropCause::PossibleDuplicate);
+            causes.insert(guard.name(), shared_replay.unwrap_or(cause(guard.stage())));
             let counters = GuardCounters::new(guard.name(), guard.stage(), mode);
             async_guards.push(AsyncEntry { guard, counters: Mutex::new(counters) });
         }
@@ -87,7 +99,7 @@ impl GuardSet {
             chains: split_into_chains(guards, &async_guards),
             async_guards,
             access,
-            stages,
+            causes,
             realm,
             secret,
             replay,
@@ -104,6 +116,16 @@ impl GuardSet {
         let replay = Arc::clone(&self.replay);
         let next = Self::new(rules, self.realm.clone(), self.secret.clone(), replay, rate)?;
         Ok(Self { inherited: self.counters(), ..next })
+    }
+
+    /// Returns what a refusal by `guard` means.
+    pub(super) fn cause(&self, guard: &str) -> DropCause {
+        self.causes.get(guard).copied().unwrap_or(DropCause::Invalid)
+    }
+
+    /// Returns the store in which a guard shares replay entries with other gateways.
+    pub(super) fn replay_store(&self) -> Option<Arc<dyn KeyValue>> {
+        self.async_guards.iter().find_map(|entry| entry.guard.replay_store().cloned())
     }
 
     /// Counts a message that could not be decoded and returns its outcome.
@@ -207,7 +229,7 @@ pub(super) enum Progress {
 pub(super) struct GuardContext<'a> {
     pub(super) incoming: IncomingMessage<'a>,
     pub(super) trace: Option<Trace>,
-    guards: Arc<GuardSet>,
+    pub(super) guards: Arc<GuardSet>,
     /// The reservations of each chain that the message has passed. The length is therefore the index
     /// of the next chain.
     reservations: Vec<Reservations>,

@@ -10,8 +10,10 @@ use mesh_core::guard::{
     RateLimits, Refusal, Reservation, Stage,
 };
 use mesh_core::mx::EdgeCode;
+use mesh_core::store::KeyValue;
 
 use super::incoming::IncomingMessage;
+use crate::SharedReplayGuard;
 
 /// A guard that performs I/O, such as fetching a key or querying a shared replay store.
 ///
@@ -47,6 +49,12 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
         true
     }
 
+    /// Returns the store in which this guard shares replay entries with the realm's other gateways.
+    /// The gateway uses it to [check](super::EdgeStatus::replica_conflict) that they have the same.
+    fn replay_store(&self) -> Option<&Arc<dyn KeyValue>> {
+        None
+    }
+
     /// Frees expired state and returns the number of entries removed.
     fn reclaim(&self, _now: Now) -> usize {
         0
@@ -72,6 +80,10 @@ const LEASE_COMMANDS: [&str; 3] = [
     "_federation.accepts.unsubscribe",
 ];
 
+pub(crate) fn is_lease_command(inbound: &Inbound<'_>) -> bool {
+    inbound.kind.expects_reply() && inbound.to_path.is_some_and(|it| LEASE_COMMANDS.contains(&it))
+}
+
 impl Guard for InternalPathGuard {
     fn name(&self) -> &'static str {
         "closed"
@@ -85,8 +97,7 @@ impl Guard for InternalPathGuard {
         // Replies are matched by correlation ID, so their path is irrelevant.
         let path = inbound.to_path.filter(|_| !inbound.kind.is_reply()).unwrap_or_default();
         let is_internal = path.split(['/', '.']).any(|segment| segment.starts_with('_'));
-        let is_lease_command = inbound.kind.expects_reply() && LEASE_COMMANDS.contains(&path);
-        if is_internal && !is_lease_command {
+        if is_internal && !is_lease_command(inbound) {
             let code = EdgeCode::PolicyDenied.as_str();
             let reason = "this component is closed to other realms";
             return GuardResult::Refuse(Refusal::with_reply(code, reason));
@@ -144,6 +155,12 @@ impl EdgeRules {
     /// Returns the policy as it applies to incoming messages.
     pub(crate) fn message_policy(&self) -> Option<Arc<dyn Policy>> {
         Some(Arc::new(UnlessRequested(self.policy.clone()?)))
+    }
+
+    /// Adds `guard`, if there is one, in the mode of the in-memory replay guard.
+    pub(super) fn add_shared_replay(&mut self, guard: Option<&Arc<SharedReplayGuard>>) {
+        let mode = if self.shadow.contains(&Stage::Replay) { Mode::Shadow } else { Mode::Enforce };
+        self.async_guards.extend(guard.map(|guard| (mode, Arc::clone(guard) as _)));
     }
 
     /// Sets the access policy.

@@ -24,7 +24,10 @@ pub use config::{EdgeConfig, EdgeLimits, GatewayOptions, QueueGroupMode, ReplySu
 pub use decisions::{DecisionRecord, DecisionStream, Lagged, MessageSummary};
 #[doc(hidden)]
 pub use engine::Edge;
+pub(crate) use engine::is_undelivered;
 pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
+#[cfg(feature = "service")]
+pub(crate) use guards::is_lease_command;
 pub use guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
 pub use incoming::IncomingMessage;
 pub use status::{EdgeCounters, EdgeStatus, Side, SubscriptionStatus};

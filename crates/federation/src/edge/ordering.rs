@@ -2,7 +2,8 @@
 //!
 //! The gateway processes messages concurrently, and neither asynchronous guards nor transports
 //! preserve the order of concurrent calls. Events from one realm to one component, including lease
-//! notices, therefore take a ticket on arrival and are published in ticket order.
+//! notices, therefore take a ticket on arrival and are published in ticket order. An event
+//! returns its ticket once it has its place on the local bus, before the bus has confirmed it.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

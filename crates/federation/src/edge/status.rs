@@ -94,13 +94,18 @@ pub struct EdgeStatus {
     pub waiting: usize,
     /// Statistics of this realm's outgoing requests, if it has a request table.
     pub outgoing_requests: Option<RequestCounts>,
+    /// Whether another gateway of this realm, on the same local bus, does not share this one's
+    /// [state](crate::Stores). Events and retried commands can then be delivered twice. This clears
+    /// 15 s after that gateway has stopped.
+    pub replica_conflict: bool,
 }
 
 impl EdgeStatus {
-    /// Returns whether all subscriptions are active.
+    /// Returns whether all subscriptions are active, and there is no
+    /// [`replica_conflict`](Self::replica_conflict).
     #[must_use]
     pub fn is_healthy(&self) -> bool {
-        self.subscriptions.iter().all(|subscription| subscription.active)
+        !self.replica_conflict && self.subscriptions.iter().all(|subscription| subscription.active)
     }
 
     /// Returns the number of messages that the mailbox subscriptions lost.

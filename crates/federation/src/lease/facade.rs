@@ -14,7 +14,7 @@ use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender, UNLISTED_PUBLISHES};
+use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender, UNLISTED_BYTES};
 use super::notice::EndReason;
 use super::service::{ActiveRegistration, FederationError, LeaseService, Reply, State};
 use super::store::{FailoverOptions, LeaseStore};
@@ -40,18 +40,13 @@ use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign
 ///   events. The others are on standby, and one of them takes over when it stops.
 ///
 /// ```
-/// # use std::sync::Arc;
-/// # use mesh_core::identity::Principal;
-/// # use mesh_core::name::InstanceName;
 /// use mesh_core::name::RealmName;
 /// use mesh_federation::lease::{FederationFacade, FederationOptions};
 /// use mesh_federation::{ComponentHost, HostOptions};
 ///
 /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-/// # let clock = Arc::new(mesh_transport_mem::SystemClock::new());
-/// # let me = || Ok::<_, mesh_core::name::NameError>(Principal::Gateway { name: InstanceName::new("g1")? });
-/// # let local = mesh_transport_mem::InMemoryFilterBroker::new(clock.clone()).connect(me()?);
-/// # let backbone = mesh_transport_mem::InMemoryExactBroker::new(clock).connect(me()?);
+/// # let local = mesh_transport_mem::InMemoryFilterBroker::default().connect_anonymous();
+/// # let backbone = mesh_transport_mem::InMemoryExactBroker::default().connect_anonymous();
 /// let host = ComponentHost::new(RealmName::new("home.example")?, local, HostOptions::default());
 /// let options = FederationOptions::default();
 /// let facade = FederationFacade::start(&host, backbone, options).await?;
@@ -332,7 +327,7 @@ fn new_service(
         notice_failed: Notify::new(),
         is_closing: AtomicBool::new(false),
         listed,
-        unlisted_publishes: Semaphore::new(UNLISTED_PUBLISHES),
+        unlisted_bytes: Arc::new(Semaphore::new(UNLISTED_BYTES)),
         denied,
         next_warning: Mutex::default(),
     });

@@ -2,31 +2,36 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, MxPath, PathError};
 use mesh_core::name::RealmName;
-use mesh_core::port::{Capability, Connection, ErrorKind, PublishOptions, TransportError};
+use mesh_core::port::{Capability, Clock, Connection, ErrorKind, PublishOptions, TransportError};
 use mesh_core::time::Backoff;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::notice::{EndReason, Notice, NoticeKind, notice_path};
 use super::table::{Lease, LeaseId};
 use super::via;
 use crate::counters::define_counters;
+use crate::edge::is_undelivered;
 use crate::event::{Event, EventError};
-use crate::outbox::{Backlog, Outbox, Sender};
+use crate::outbox::{Backlog, Outbox, Pending, Sender};
 use crate::{ListedRealms, Random, Sign};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(2) };
 
-/// The maximum number of messages to unlisted realms that are encoded and published at a time.
-pub(super) const UNLISTED_PUBLISHES: usize = 16;
+/// The maximum size of the messages to unlisted realms that are encoded and unconfirmed at a time.
+/// One realm's window takes less than a fifth of it.
+pub(super) const UNLISTED_BYTES: usize = 16 << 20;
+/// The least that a message counts for. Unlisted realms therefore have at most 2,048 unconfirmed
+/// messages, which is half of what the adapters allow.
+const MIN_SHARE_BYTES: usize = 8 << 10;
 
 /// The minimum time between warnings, because other realms can cause any number of failures.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -89,7 +94,8 @@ pub(super) fn increment(counter: &AtomicU64) {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxLimits {
-    /// The maximum number of queued events per realm. Default: 1,024.
+    /// The maximum number of queued events per realm, including those that await the backbone's
+    /// confirmation. Default: 1,024.
     pub per_realm: usize,
     /// The maximum total number of queued events, counted once per lease. Default: 1,000,000.
     pub total: usize,
@@ -127,7 +133,7 @@ pub(super) struct SinkSender {
     pub(super) counts: Arc<Counts>,
     /// The size of all queued event bodies.
     pub(super) queued_bytes: Arc<AtomicUsize>,
-    /// The number of missed events of each lease that has a [`QueueItem::Missed`] in its queue.
+    /// The number of missed events of each lease whose [`QueueItem::Missed`] has no count yet.
     pub(super) missed: Mutex<HashMap<LeaseId, u64>>,
     /// The counts of the `missed` notices that could not be sent. The service queues them again for
     /// as long as their leases last.
@@ -136,7 +142,7 @@ pub(super) struct SinkSender {
     /// Set at shutdown, which must not wait for a realm that has gone.
     pub(super) is_closing: AtomicBool,
     pub(super) listed: ListedRealms,
-    pub(super) unlisted_publishes: Semaphore,
+    pub(super) unlisted_bytes: Arc<Semaphore>,
     /// The leases to end. If the channel is full, a lease is reported again by its next event.
     pub(super) denied: mpsc::Sender<LeaseId>,
     /// The earliest monotonic time of the next warning.
@@ -151,14 +157,18 @@ pub(super) struct Queued {
     /// The monotonic time after which a failure is not retried. It starts when the item is queued,
     /// or a full queue for a realm that has gone would be retried for hours.
     deadline: Duration,
+    /// Retries reuse the message ID, so that the receiver can discard duplicates.
+    msg_id: OnceLock<String>,
+    /// Whether an attempt ended without an answer from the backbone.
+    may_have_arrived: AtomicBool,
 }
 
 pub(super) enum QueueItem {
     Event(Arc<Payload>),
     Ended(EndReason),
-    /// A placeholder that is sent as a `missed` notice when it reaches the front of the queue. A
-    /// lease has at most one in the queue.
-    Missed,
+    /// A `missed` notice, which takes its count when it is first sent. A lease has at most one in
+    /// the queue that has no count yet.
+    Missed(OnceLock<u64>),
 }
 
 /// An event body, shared by all of its sinks.
@@ -176,7 +186,7 @@ impl Drop for Payload {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum SendError {
+pub(super) enum SendError {
     #[error(transparent)]
     Path(#[from] PathError),
     #[error(transparent)]
@@ -228,7 +238,7 @@ impl Outbox<SinkSender> {
         match self.sender.missed.lock().entry(id) {
             Entry::Occupied(mut total) => *total.get_mut() = total.get().saturating_add(events),
             Entry::Vacant(total) => {
-                if self.push_notice(id, Arc::clone(lease), QueueItem::Missed) {
+                if self.push_notice(id, Arc::clone(lease), QueueItem::Missed(OnceLock::new())) {
                     total.insert(events);
                 }
             }
@@ -256,44 +266,81 @@ impl Outbox<SinkSender> {
 impl Sender for SinkSender {
     type Peer = RealmName;
     type Item = Queued;
+    type Error = SendError;
 
-    async fn send(outbox: &Arc<Outbox<Self>>, sink: &RealmName, queued: Queued) {
-        let Queued { id, lease, item, deadline } = queued;
-        let this = &outbox.sender;
-        let kind = match item {
-            QueueItem::Event(payload) => {
-                let event = Event {
-                    trace_id: payload.trace_id.as_deref(),
-                    via: &payload.via,
-                    ..this.event(&lease, &payload.body)
-                };
-                match this.publish(event, this.options(), deadline).await {
-                    Ok(()) => increment(&this.counts.forwarded),
-                    Err(error) => {
-                        increment(&this.counts.undelivered);
-                        this.warn(sink, id, &error);
-                        // A listed realm keeps its leases while its permissions are corrected.
-                        if matches!(error, SendError::Backbone(error) if error.kind() == ErrorKind::Denied)
-                            && !this.listed.contains(sink.as_str())
-                        {
-                            let _ = this.denied.try_send(id);
-                        }
-                        outbox.notify_missed(id, &lease, 1);
-                    }
-                }
-                return;
+    fn clock(&self) -> &dyn Clock {
+        &**self.backbone.clock()
+    }
+
+    async fn send(
+        &self,
+        sink: &RealmName,
+        queued: Arc<Queued>,
+    ) -> Result<Pending<SendError>, SendError> {
+        let permit = self.unlisted_permit(sink, &queued.item).await;
+        // Each attempt encodes the item again, so that a waiting realm holds no copy of it.
+        let message = self.encode(&queued)?;
+        let transport = self.backbone.transport();
+        // A lease usually expires because its realm has gone, so nobody awaits its `ended` notice.
+        let require_receiver = transport.capabilities().has(Capability::ReceiverCheck)
+            && !matches!(queued.item, QueueItem::Ended(_));
+        let options = PublishOptions { require_receiver, ..PublishOptions::confirmed() };
+        let pending = transport.publish_pipelined(message, options).await?;
+        Ok(Box::pin(async move {
+            let result = pending.await;
+            drop(permit);
+            if result.as_ref().is_err_and(|error| !is_undelivered(error.kind())) {
+                queued.may_have_arrived.store(true, Ordering::Relaxed);
             }
-            QueueItem::Ended(reason) => NoticeKind::Ended(reason),
-            QueueItem::Missed => NoticeKind::Missed(this.missed.lock().remove(&id).unwrap_or(0)),
+            Ok(result?)
+        }))
+    }
+
+    fn retry_delay(&self, queued: &Queued, error: &SendError, retries: u32) -> Option<Duration> {
+        let SendError::Backbone(error) = error else { return None };
+        let is_retryable = match error.kind() {
+            ErrorKind::NoResponders => !self.is_closing.load(Ordering::Relaxed),
+            ErrorKind::Disconnected => true,
+            _ => error.is_retryable(),
         };
-        match this.publish_notice(&lease, kind, deadline).await {
-            Ok(()) => increment(&this.counts.notices),
-            Err(error) => {
+        let delay = BACKOFF.max_delay(retries);
+        let has_time = self.clock().monotonic().saturating_add(delay) < queued.deadline;
+        (is_retryable && has_time).then_some(delay)
+    }
+
+    fn finish(
+        outbox: &Arc<Outbox<Self>>,
+        sink: &RealmName,
+        queued: &Queued,
+        result: Result<(), SendError>,
+    ) {
+        let this = &outbox.sender;
+        let Queued { id, lease, item, .. } = queued;
+        let Err(error) = result else {
+            return increment(match item {
+                QueueItem::Event(_) => &this.counts.forwarded,
+                QueueItem::Ended(_) | QueueItem::Missed(_) => &this.counts.notices,
+            });
+        };
+        this.warn(sink, *id, &error);
+        match item {
+            QueueItem::Event(_) => {
+                increment(&this.counts.undelivered);
+                // A listed realm keeps its leases while its permissions are corrected.
+                if matches!(error, SendError::Backbone(error) if error.kind() == ErrorKind::Denied)
+                    && !this.listed.contains(sink.as_str())
+                {
+                    let _ = this.denied.try_send(*id);
+                }
+                let is_lost = !queued.may_have_arrived.load(Ordering::Relaxed);
+                outbox.notify_missed(*id, lease, is_lost.into());
+            }
+            // A sink learns of an end from its next refresh, but of a gap only from its notice.
+            QueueItem::Ended(_) => increment(&this.counts.notices_lost),
+            QueueItem::Missed(events) => {
                 increment(&this.counts.notices_lost);
-                this.warn(sink, id, &error);
-                // A sink learns of an end from its next refresh, but of a gap only from its notice.
-                if let (NoticeKind::Missed(events), SendError::Backbone(_)) = (kind, error) {
-                    *this.unreported.lock().entry(id).or_default() += events;
+                if let SendError::Backbone(_) = error {
+                    *this.unreported.lock().entry(*id).or_default() += this.missed(*id, events);
                     this.notice_failed.notify_one();
                 }
             }
@@ -303,15 +350,38 @@ impl Sender for SinkSender {
 
 impl SinkSender {
     fn queued(&self, id: LeaseId, lease: Arc<Lease>, item: QueueItem) -> Queued {
-        let deadline = self.backbone.clock().monotonic().saturating_add(self.limits.retry_timeout);
-        Queued { id, lease, item, deadline }
+        Queued {
+            id,
+            lease,
+            item,
+            deadline: self.clock().monotonic().saturating_add(self.limits.retry_timeout),
+            msg_id: OnceLock::new(),
+            may_have_arrived: AtomicBool::new(false),
+        }
     }
 
-    /// Returns options that require a receiver, if the backbone can detect that there is none.
-    fn options(&self) -> PublishOptions {
-        let require_receiver =
-            self.backbone.transport().capabilities().has(Capability::ReceiverCheck);
-        PublishOptions { require_receiver, ..PublishOptions::confirmed() }
+    /// Waits for a share of [`UNLISTED_BYTES`], unless `sink` is listed.
+    async fn unlisted_permit(
+        &self,
+        sink: &RealmName,
+        item: &QueueItem,
+    ) -> Option<OwnedSemaphorePermit> {
+        if self.listed.contains(sink.as_str()) {
+            return None;
+        }
+        let bytes = match item {
+            QueueItem::Event(payload) => payload.body.as_str().len(),
+            QueueItem::Ended(_) | QueueItem::Missed(_) => 0,
+        };
+        // A body has at most 1 MiB.
+        let share = u32::try_from(bytes.max(MIN_SHARE_BYTES)).ok()?;
+        Arc::clone(&self.unlisted_bytes).acquire_many_owned(share).await.ok()
+    }
+
+    /// Returns the count of a `missed` notice. The first call takes it, so that later losses get a
+    /// notice of their own.
+    fn missed(&self, id: LeaseId, events: &OnceLock<u64>) -> u64 {
+        *events.get_or_init(|| self.missed.lock().remove(&id).unwrap_or(0))
     }
 
     fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
@@ -336,22 +406,24 @@ impl SinkSender {
         Some(Arc::new(Payload { body, trace_id: trace_id(message), via, queued_bytes }))
     }
 
-    async fn publish_notice(
-        &self,
-        lease: &Lease,
-        kind: NoticeKind,
-        deadline: Duration,
-    ) -> Result<(), SendError> {
+    fn encode(&self, queued: &Queued) -> Result<Message, SendError> {
+        let Queued { id, lease, item, msg_id, .. } = queued;
+        let msg_id = msg_id.get_or_init(|| self.random.id());
+        let encode =
+            |event: Event<'_>| event.to_message(msg_id, self.clock().now(), self.signer.as_deref());
+        let kind = match item {
+            QueueItem::Event(payload) => {
+                let Payload { body, trace_id, via, .. } = &**payload;
+                let trace_id = trace_id.as_deref();
+                return Ok(encode(Event { trace_id, via, ..self.event(lease, body) })?);
+            }
+            QueueItem::Ended(reason) => NoticeKind::Ended(*reason),
+            QueueItem::Missed(events) => NoticeKind::Missed(self.missed(*id, events)),
+        };
         let from = MxPath::new(NOTICE_SOURCE)?;
         let to = notice_path(&lease.sink_path)?;
         let body = Notice::new(lease, kind).to_json();
-        let event = Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) };
-        let options = match kind {
-            NoticeKind::Missed(_) => self.options(),
-            // A lease usually expires because its realm has gone, so nobody awaits this notice.
-            NoticeKind::Ended(_) => PublishOptions::confirmed(),
-        };
-        self.publish(event, options, deadline).await
+        Ok(encode(Event { from_path: Some(&from), to_path: &to, ..self.event(lease, &body) })?)
     }
 
     /// Addresses `body` from the source of `lease` to its sink.
@@ -365,43 +437,6 @@ impl SinkSender {
             trace_id: None,
             via: &[],
             body,
-        }
-    }
-
-    async fn publish(
-        &self,
-        event: Event<'_>,
-        options: PublishOptions,
-        deadline: Duration,
-    ) -> Result<(), SendError> {
-        let transport = self.backbone.transport();
-        let clock = self.backbone.clock();
-        // Retries reuse the message ID, so the receiver can discard duplicates.
-        let id = self.random.id();
-        let mut attempt = 0;
-        loop {
-            let permit = if self.listed.contains(event.to.as_str()) {
-                None
-            } else {
-                self.unlisted_publishes.acquire().await.ok()
-            };
-            // Each attempt encodes the event again, so that a waiting realm holds no copy of it.
-            let message = event.to_message(&id, clock.now(), self.signer.as_deref())?;
-            let Err(error) = transport.publish(message, options.clone()).await else {
-                return Ok(());
-            };
-            drop(permit);
-            let retryable = match error.kind() {
-                ErrorKind::NoResponders => !self.is_closing.load(Ordering::Relaxed),
-                ErrorKind::Disconnected => true,
-                _ => error.is_retryable(),
-            };
-            let delay = BACKOFF.max_delay(attempt);
-            if !retryable || clock.monotonic().saturating_add(delay) >= deadline {
-                return Err(error.into());
-            }
-            clock.sleep(delay).await;
-            attempt += 1;
         }
     }
 }

@@ -57,10 +57,10 @@ pub(super) type Reply = Result<RawJson<'static>, ErrorBody<'static>>;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FederationError {
-    /// The lease commands could not be registered on the local bus.
+    /// The commands could not be registered on the local bus.
     #[error(transparent)]
     Host(#[from] HostError),
-    /// The lease store could not be accessed.
+    /// The store could not be accessed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// Subscribing to the source of a stored lease failed.

@@ -27,9 +27,10 @@ use super::error::{RemoteError, StartError};
 use super::resolved::{ResolvedClient, SendOutcome};
 use crate::edge::{EdgeConfig, EdgeGateway, EdgeReport, GatewayOptions};
 use crate::lease::{FederationFacade, FederationOptions, FederationStatus};
+use crate::session::{SessionOptions, SessionsFacade};
 use crate::{
     ComponentHost, Handler, HostError, HostOptions, LocalOptions, LocalRequestReplyClient,
-    OsRandom, PendingRequests, Random, Registration, RequestLimits, TableClosedError,
+    OsRandom, PendingRequests, Random, Registration, RequestLimits, Stores, TableClosedError,
 };
 
 /// The reply path in outgoing requests. It has no subscriber: replies are matched by realm and
@@ -76,18 +77,25 @@ pub(super) struct Inner {
     /// Each watch holds a permit until its lease has ended.
     pub(super) watches: Arc<Semaphore>,
     pub(super) closing: watch::Sender<bool>,
-    facade: Mutex<Option<FederationFacade>>,
-    gateway: Option<EdgeGateway>,
+    embedded: Embedded,
 }
 
-/// Allows a lease only if both policies do.
+/// The parts of a gateway that [`RealmClient::start`] runs.
+#[derive(Debug, Default)]
+struct Embedded {
+    gateway: Option<EdgeGateway>,
+    leases: Mutex<Option<FederationFacade>>,
+    sessions: Option<SessionsFacade>,
+}
+
+/// Allows a lease or a session only if both policies do.
 #[derive(Debug)]
-struct LeasePolicy {
+struct BothPolicies {
     gateway: Arc<dyn Policy>,
     additional: Option<Arc<dyn Policy>>,
 }
 
-impl Policy for LeasePolicy {
+impl Policy for BothPolicies {
     fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
         match (self.gateway.decide(inbound), &self.additional) {
             (PolicyDecision::Allow, Some(additional)) => additional.decide(inbound),
@@ -119,6 +127,16 @@ pub struct RealmOptions {
     /// Options for the embedded facade that lets other realms watch this one, or `None` to run
     /// without it. Its `policy` applies in addition to the gateway's rules. Default: enabled.
     pub leases: Option<FederationOptions>,
+    /// Options for the embedded facade that lets other realms register sessions, or `None` to run
+    /// without it. Its `policy` applies in addition to the gateway's. Default: none.
+    pub sessions: Option<SessionOptions>,
+    /// The stores for the embedded gateway's leases, sessions and replay entries. Default: none,
+    /// which keeps them in memory.
+    ///
+    /// **Every replica of a realm needs the same stores**, or watched events and retried commands can
+    /// be delivered twice. A gateway that finds a replica with other state logs an error, and is not
+    /// [healthy](crate::edge::EdgeStatus::is_healthy).
+    pub state: Option<Stores>,
     /// Options for serving this realm's components.
     pub host: HostOptions,
     /// Options for calls within this realm.
@@ -139,6 +157,8 @@ impl Default for RealmOptions {
             request_limits: RequestLimits::default(),
             gateway: GatewayOptions::default(),
             leases: Some(FederationOptions::default()),
+            sessions: None,
+            state: None,
             host: HostOptions::default(),
             local: LocalOptions::default(),
             random: Arc::new(OsRandom::new()),
@@ -167,13 +187,13 @@ pub struct CallOptions {
 impl RealmClient {
     /// Starts a realm with an embedded gateway. Other realms can call and watch it once this returns.
     ///
-    /// Replicas of a realm share its mailboxes if the backbone supports queue groups. They must then
-    /// share one local bus, over which they forward replies to each other.
+    /// To run several replicas of a realm, give them one local bus, a backbone with queue groups and
+    /// the same [`state`](RealmOptions::state).
     ///
     /// # Errors
-    /// Fails if the configuration is invalid or a subscription fails.
+    /// Fails if the configuration is invalid, or a subscription or a store fails.
     pub async fn start(
-        config: EdgeConfig,
+        mut config: EdgeConfig,
         outbound: ResolvedClient,
         local: Connection,
         options: RealmOptions,
@@ -181,20 +201,38 @@ impl RealmClient {
         let pending_requests = PendingRequests::new(options.request_limits);
         let backbone = outbound.backbone().clone();
         let host = ComponentHost::new(config.realm.clone(), local.clone(), options.host.clone());
-        // The facade starts first, so that its commands exist when the gateway admits a request.
-        let mut facade = None;
-        if let Some(mut leases) = options.leases.clone() {
-            leases.signer = leases.signer.or_else(|| outbound.signer.clone());
+        let state = options.state.as_ref();
+        if let Some(stores) = state {
+            config.share_replay(stores, Arc::clone(local.clock()), &*options.random);
+        }
+        let policy = |additional| {
             let gateway = config.facade_policy(Arc::clone(local.clock()));
-            leases.policy = Some(Arc::new(LeasePolicy { gateway, additional: leases.policy }));
+            Some(Arc::new(BothPolicies { gateway, additional }) as _)
+        };
+
+        // The facades start first, so that their commands exist when the gateway admits a request.
+        let mut embedded = Embedded::default();
+        if let Some(mut leases) = options.leases.clone() {
+            leases.store = state.map(|stores| Arc::clone(&stores.leases)).or(leases.store);
+            leases.signer = leases.signer.or_else(|| outbound.signer.clone());
+            leases.policy = policy(leases.policy);
             leases.listed = config.listed_realms();
-            facade = Some(FederationFacade::start(&host, backbone.clone(), leases).await?);
+            let facade = FederationFacade::start(&host, backbone.clone(), leases).await?;
+            embedded.leases = Mutex::new(Some(facade));
+        }
+        if let Some(mut sessions) = options.sessions.clone() {
+            sessions.store = state.map(|stores| Arc::clone(&stores.sessions)).or(sessions.store);
+            sessions.signer = sessions.signer.or_else(|| outbound.signer.clone());
+            sessions.policy = policy(sessions.policy);
+            sessions.listed = config.listed_realms();
+            embedded.sessions =
+                Some(SessionsFacade::start(&host, backbone.clone(), sessions).await?);
         }
         let mut gateway = options.gateway.clone();
         gateway.pending_requests = Some(pending_requests.clone());
         gateway.signer = gateway.signer.or_else(|| outbound.signer.clone());
-        let gateway = EdgeGateway::start(config, backbone, local, gateway).await?;
-        Ok(Self::build(host, outbound, pending_requests, options, facade, Some(gateway)).await?)
+        embedded.gateway = Some(EdgeGateway::start(config, backbone, local, gateway).await?);
+        Ok(Self::build(host, outbound, pending_requests, options, embedded).await?)
     }
 
     /// Creates a client for a separately started gateway that uses the same `pending_requests`
@@ -210,7 +248,7 @@ impl RealmClient {
         options: RealmOptions,
     ) -> Result<Self, TransportError> {
         let host = ComponentHost::new(realm, local, options.host.clone());
-        Self::build(host, outbound, pending_requests, options, None, None).await
+        Self::build(host, outbound, pending_requests, options, Embedded::default()).await
     }
 
     async fn build(
@@ -218,8 +256,7 @@ impl RealmClient {
         outbound: ResolvedClient,
         pending_requests: PendingRequests,
         mut options: RealmOptions,
-        facade: Option<FederationFacade>,
-        gateway: Option<EdgeGateway>,
+        embedded: Embedded,
     ) -> Result<Self, TransportError> {
         let realm = host.realm().clone();
         let local = host.local().clone();
@@ -229,12 +266,11 @@ impl RealmClient {
             profiles: RwLock::default(),
             watches: Arc::new(Semaphore::new(options.max_watches)),
             closing: watch::Sender::new(false),
-            facade: Mutex::new(facade),
             outbound,
             pending_requests,
             host,
             options,
-            gateway,
+            embedded,
         })))
     }
 
@@ -265,19 +301,25 @@ impl RealmClient {
     /// Returns the embedded gateway, if any.
     #[must_use]
     pub fn gateway(&self) -> Option<&EdgeGateway> {
-        self.0.gateway.as_ref()
+        self.0.embedded.gateway.as_ref()
+    }
+
+    /// Returns the embedded session facade, if [`RealmOptions::sessions`] is set.
+    #[must_use]
+    pub fn sessions(&self) -> Option<&SessionsFacade> {
+        self.0.embedded.sessions.as_ref()
     }
 
     /// Returns the status of the embedded lease facade, if any.
     #[must_use]
     pub fn lease_status(&self) -> Option<FederationStatus> {
-        self.0.facade.lock().as_ref().map(FederationFacade::status)
+        self.0.embedded.leases.lock().as_ref().map(FederationFacade::status)
     }
 
     /// Evicts the leases that the policy denies and returns their number. Call this after reloading
     /// the [`gateway`](Self::gateway). See [`FederationFacade::reapply_policy`].
     pub async fn reapply_policy(&self) -> usize {
-        let service = self.0.facade.lock().as_ref().map(FederationFacade::service);
+        let service = self.0.embedded.leases.lock().as_ref().map(FederationFacade::service);
         let Some(service) = service else { return 0 };
         service.reapply_policy().await
     }
@@ -393,7 +435,8 @@ impl RealmClient {
         }
     }
 
-    /// Stops all watches, then the lease facade, then the gateway, waiting up to `timeout` for each.
+    /// Stops all watches, the lease facade, the gateway and the session facade, in that order, and
+    /// waits up to `timeout` for each.
     /// Pending and later calls fail with [`RemoteError::Closed`]. The connections stay open.
     ///
     /// To restart a replica without a failed call, first await your own calls, then call this, and
@@ -407,14 +450,17 @@ impl RealmClient {
         port::timeout(self.clock(), timeout, stopped).await;
         inner.watches.close();
 
-        let facade = inner.facade.lock().take();
+        let facade = inner.embedded.leases.lock().take();
         if let Some(facade) = facade {
             facade.close(timeout).await;
         }
-        let report = match &inner.gateway {
+        let report = match &inner.embedded.gateway {
             Some(gateway) => gateway.close(timeout).await,
             None => EdgeReport::default(),
         };
+        if let Some(sessions) = &inner.embedded.sessions {
+            sessions.close(timeout).await;
+        }
         inner.pending_requests.close();
         report
     }

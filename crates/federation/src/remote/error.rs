@@ -15,9 +15,9 @@ pub enum StartError {
     /// The gateway failed to start.
     #[error(transparent)]
     Gateway(#[from] GatewayError),
-    /// The lease facade failed to start.
+    /// The lease or session facade failed to start.
     #[error(transparent)]
-    Leases(#[from] FederationError),
+    Facade(#[from] FederationError),
     /// A subscription on the local bus failed.
     #[error(transparent)]
     Local(#[from] TransportError),

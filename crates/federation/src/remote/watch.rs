@@ -49,6 +49,10 @@ const RESUBSCRIBE_BACKOFF: Backoff =
 /// lease is lost, the task requests a new one until
 /// [`resubscribe_timeout`](super::RealmOptions::resubscribe_timeout) expires.
 ///
+/// Events arrive in the order in which they were emitted, **unless this realm has several
+/// [replicas](super::RealmOptions::state)**. The backbone then spreads them over the replicas, and
+/// events that are emitted close together can overtake each other. None arrives twice.
+///
 /// Events are delivered to the unguessable path `watch.<32 hex digits>.emits.event`, so third
 /// parties cannot inject them.
 ///
@@ -463,8 +467,11 @@ impl LeaseTask {
                     }
                 }
                 SubscriptionEvent::Closed => return Err(WatchEnd::BusClosed),
-                // If an `ended` notice was lost, the next refresh detects the end of the lease.
-                SubscriptionEvent::Gap(_)
+                // A `missed` notice may be among those that did not fit in the buffer.
+                SubscriptionEvent::Gap(Some(_)) => Gaps::record(&self.gaps, 0),
+                // The subscription to the events reports an outage as a gap. If an `ended` notice
+                // was lost, the next refresh detects the end of the lease.
+                SubscriptionEvent::Gap(None)
                 | SubscriptionEvent::Lost(_)
                 | SubscriptionEvent::Resubscribed => {}
             }

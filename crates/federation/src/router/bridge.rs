@@ -11,8 +11,8 @@ use mesh_core::message::Message;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, ForwardedEnvelope, MailboxKind, Shard, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    self, Capability, Connection, ErrorKind, Operation, PublishOptions, QueueGroup,
-    SubscribeOptions, TransportError,
+    self, Capability, Clock, Connection, ErrorKind, Operation, PendingPublish, PublishOptions,
+    QueueGroup, SubscribeOptions, TransportError,
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -36,7 +36,8 @@ pub struct RouterOptions {
     pub max_bytes: usize,
     /// The subscription buffer of the inbox, in messages. Default: 1,024.
     pub buffer: NonZeroUsize,
-    /// The maximum number of queued messages per neighbour. Default: 256.
+    /// The maximum number of queued messages per neighbour, including those that await the
+    /// backbone's confirmation. Default: 1,024.
     pub max_queued_per_neighbour: usize,
     /// The maximum total size of queued messages. Default: 64 MiB.
     pub max_queued_bytes: usize,
@@ -51,7 +52,7 @@ impl Default for RouterOptions {
             shard: Shard::default(),
             max_bytes: DEFAULT_MAX_BYTES,
             buffer: NonZeroUsize::MIN.saturating_add(1023),
-            max_queued_per_neighbour: 256,
+            max_queued_per_neighbour: 1024,
             max_queued_bytes: 64 << 20,
             timeout: Duration::from_secs(5),
         }
@@ -109,38 +110,33 @@ pub struct RouterReport {
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use std::sync::Arc;
 /// use std::time::Duration;
-/// use mesh_transport_mem::SystemClock;
-/// use mesh_core::identity::Principal;
 /// use mesh_core::message::Message;
 /// use mesh_core::mx::{MailboxKind, Shard, Topic};
 /// use mesh_core::name::RealmName;
 /// use mesh_federation::router::{RouterBridge, RouterOptions, Routes};
 /// use mesh_transport_mem::InMemoryExactBroker;
 ///
-/// let broker = InMemoryExactBroker::new(Arc::new(SystemClock::new()));
-/// let connect = || -> Result<_, mesh_core::name::NameError> {
-///     Ok(broker.connect(Principal::Gateway { name: "router".parse()? }))
-/// };
+/// let broker = InMemoryExactBroker::default();
+/// let connect = || broker.connect_anonymous();
 /// let acme = RealmName::new("acme")?;
 /// let shop = RealmName::new("acme.shop")?;
 ///
 /// let mut routes = Routes::new(acme.clone());
 /// routes.add_child(shop.clone())?;
-/// let parent = RouterBridge::start(connect()?, routes, RouterOptions::default()).await?;
+/// let parent = RouterBridge::start(connect(), routes, RouterOptions::default()).await?;
 /// let routes = Routes::new(shop.clone()).with_parent(acme.clone())?;
-/// let child = RouterBridge::start(connect()?, routes, RouterOptions::default()).await?;
+/// let child = RouterBridge::start(connect(), routes, RouterOptions::default()).await?;
 ///
 /// // Subscribe to the mailbox of acme.shop, as its gateway would.
 /// let mailbox = MailboxKind::default().subject(&shop);
-/// let reader = connect()?;
+/// let reader = connect();
 /// let mut mailbox = reader.transport().subscribe(mailbox.into(), Default::default()).await?;
 ///
 /// let envelope = r#"{"msgType":"Evt","to":{"realm":"acme.shop","path":"shop.emits.closed"},
 ///     "from":{"realm":"acme"},"msgId":"m-1","ttl":3}"#;
 /// let inbox = Topic::route_inbox(&acme, Shard::default());
-/// connect()?.transport().publish(Message::new(inbox, envelope), Default::default()).await?;
+/// connect().transport().publish(Message::new(inbox, envelope), Default::default()).await?;
 ///
 /// let received = mailbox.next().await.ok_or("subscription ended")??;
 /// assert_eq!(received.payload(), envelope.replace("3}", "2}").as_bytes());
@@ -337,10 +333,44 @@ impl Sender for LinkSender {
     /// A neighbour, or `None` for the realm's own mailbox.
     type Peer = Option<RealmName>;
     type Item = (Direction, Bytes);
+    type Error = TransportError;
 
-    async fn send(outbox: &Arc<Outbox<Self>>, to: &Self::Peer, (direction, bytes): Self::Item) {
+    fn clock(&self) -> &dyn Clock {
+        &**self.backbone.clock()
+    }
+
+    async fn send(
+        &self,
+        to: &Self::Peer,
+        item: Arc<Self::Item>,
+    ) -> Result<PendingPublish, TransportError> {
+        let RouterOptions { shard, timeout, .. } = self.options;
+        let subject = match to {
+            Some(neighbour) => Topic::route_inbox(neighbour, shard),
+            None => MailboxKind::Mx(shard).subject(&self.realm),
+        };
+        let transport = self.backbone.transport();
+        let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
+        let options = PublishOptions { require_receiver, confirm: true, timeout };
+        let (_, bytes) = &*item;
+        let send =
+            transport.publish_pipelined(Message::new(subject.clone(), bytes.clone()), options);
+        port::timeout(self.clock(), timeout, send).await.unwrap_or_else(|| {
+            Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).with_subject(&subject))
+        })
+    }
+
+    fn retry_delay(&self, _: &Self::Item, _: &TransportError, _: u32) -> Option<Duration> {
+        None
+    }
+
+    fn finish(
+        outbox: &Arc<Outbox<Self>>,
+        to: &Self::Peer,
+        &(direction, _): &Self::Item,
+        result: Result<(), TransportError>,
+    ) {
         let this = &outbox.sender;
-        let result = this.publish(to.as_ref(), bytes).await;
         let realm = &this.realm;
         let neighbour = to.as_ref().map_or("mailbox", RealmName::as_str);
         let mut failing = this.failing.lock();
@@ -368,22 +398,5 @@ impl Sender for LinkSender {
             );
             tracing::warn!(%realm, neighbour, %error, "router failed to publish a message");
         }
-    }
-}
-
-impl LinkSender {
-    async fn publish(&self, to: Option<&RealmName>, bytes: Bytes) -> Result<(), TransportError> {
-        let RouterOptions { shard, timeout, .. } = self.options;
-        let subject = match to {
-            Some(neighbour) => Topic::route_inbox(neighbour, shard),
-            None => MailboxKind::Mx(shard).subject(&self.realm),
-        };
-        let transport = self.backbone.transport();
-        let require_receiver = transport.capabilities().has(Capability::ReceiverCheck);
-        let options = PublishOptions { require_receiver, confirm: true, timeout };
-        let publish = transport.publish(Message::new(subject.clone(), bytes), options);
-        port::timeout(&**self.backbone.clock(), timeout, publish).await.unwrap_or_else(|| {
-            Err(TransportError::new(ErrorKind::TimedOut, Operation::Publish).with_subject(&subject))
-        })
     }
 }

@@ -22,7 +22,7 @@ use thiserror::Error;
 use toml::Spanned;
 
 use crate::discovery::Egress;
-use crate::edge::{AsyncGuard, EdgeRules};
+use crate::edge::{AsyncGuard, EdgeRules, is_lease_command};
 use crate::router::Routes;
 use crate::session::facade::is_session_command;
 
@@ -269,7 +269,7 @@ pub(super) struct Serve {
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Peer {
     pub(super) profile: Option<ProfileName>,
-    /// The only path prefixes that the peer may reach.
+    /// The only path prefixes that the peer may call, send to or watch.
     allow: Option<Vec<Spanned<String>>>,
     rate: Option<Quota>,
     pub(super) jwks: Option<PathBuf>,
@@ -412,7 +412,7 @@ impl GatewayConfig {
     /// Returns the synchronous guards of the gateway, to evaluate captured envelopes offline.
     #[must_use]
     pub fn guards(&self, secret: HashSecret) -> GuardConfig {
-        let rules = self.file.rules(&[]);
+        let rules = self.file.rules(None);
         let mut guards = GuardConfig::new(self.file.realm.clone(), secret);
         guards.leeway = rules.leeway;
         guards.max_skew = rules.max_skew;
@@ -422,9 +422,6 @@ impl GatewayConfig {
         guards
     }
 }
-
-/// An asynchronous guard and its stage. These guards keep their state across reloads.
-pub(super) type StagedGuard = (StageName, Arc<dyn AsyncGuard>);
 
 impl ConfigFile {
     fn validate(&self) -> Vec<ConfigError> {
@@ -546,7 +543,7 @@ impl ConfigFile {
     }
 
     /// Builds the rules that can change while the gateway runs.
-    pub(super) fn rules(&self, async_guards: &[StagedGuard]) -> EdgeRules {
+    pub(super) fn rules(&self, security: Option<&Arc<dyn AsyncGuard>>) -> EdgeRules {
         let standard_stage = |name: &StageName| match name {
             StageName::Expiry => Some(Stage::Expiry),
             StageName::Replay => Some(Stage::Replay),
@@ -555,16 +552,14 @@ impl ConfigFile {
             // This stage has only an asynchronous guard.
             StageName::Security => None,
         };
-        let with_mode = |(stage, guard): &StagedGuard| {
-            let mode = if self.shadow.contains(stage) { Mode::Shadow } else { Mode::Enforce };
-            (mode, Arc::clone(guard))
-        };
+        let is_shadow = self.shadow.contains(&StageName::Security);
+        let security_mode = if is_shadow { Mode::Shadow } else { Mode::Enforce };
         EdgeRules {
             leeway: self.policy.leeway.unwrap_or_default(),
             max_skew: self.policy.max_skew.unwrap_or(guard::ExpiryGuard::DEFAULT_MAX_SKEW),
             rate: self.rate_limits(),
             policy: Some(Arc::new(PathPolicy::new(self))),
-            async_guards: async_guards.iter().map(with_mode).collect(),
+            async_guards: Vec::from_iter(security.map(|guard| (security_mode, Arc::clone(guard)))),
             shadow: self.shadow.iter().filter_map(standard_stage).collect(),
             ..EdgeRules::default()
         }
@@ -615,10 +610,16 @@ impl ConfigFile {
 #[derive(Debug)]
 struct PathPolicy {
     denied: PrefixDeny,
-    /// `PrefixDeny` serves as a prefix matcher here: a match means that the path is allowed.
-    allowed: HashMap<String, PrefixDeny>,
+    allowed: HashMap<String, AllowList>,
     default_access: DefaultAccess,
     open_sessions: bool,
+}
+
+#[derive(Debug)]
+struct AllowList {
+    /// Serves as a prefix matcher here: a match means that the path is allowed.
+    paths: PrefixDeny,
+    is_empty: bool,
 }
 
 impl PathPolicy {
@@ -627,7 +628,9 @@ impl PathPolicy {
             PrefixDeny::new(prefixes.iter().map(|prefix| prefix.get_ref().clone()))
         };
         let allowed = file.peers.iter().filter_map(|(realm, peer)| {
-            Some((realm.as_str().to_owned(), matcher(peer.allow.as_ref()?)))
+            let prefixes = peer.allow.as_ref()?;
+            let list = AllowList { paths: matcher(prefixes), is_empty: prefixes.is_empty() };
+            Some((realm.as_str().to_owned(), list))
         });
         Self {
             denied: matcher(&file.policy.deny),
@@ -644,7 +647,9 @@ impl guard::Policy for PathPolicy {
             return denied;
         }
         let allowed = match inbound.from_realm.and_then(|realm| self.allowed.get(realm)) {
-            Some(prefixes) => matches!(prefixes.decide(inbound), PolicyDecision::Deny(_)),
+            // The lease facade asks this policy again, about the event that is to be watched.
+            Some(list) if is_lease_command(inbound) => !list.is_empty,
+            Some(list) => matches!(list.paths.decide(inbound), PolicyDecision::Deny(_)),
             None if !self.open_sessions && inbound.to_path.is_some_and(is_session_command) => false,
             None => self.default_access == DefaultAccess::Allow,
         };

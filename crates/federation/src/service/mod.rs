@@ -22,27 +22,30 @@ use mesh_core::identity::Principal;
 use mesh_core::json::RawJson;
 use mesh_core::mx::Profile;
 use mesh_core::port::{Clock, Connection};
-use mesh_core::store::KeyValue;
 use mesh_core::text::error_chain;
 use serde::Serialize;
 
+#[doc(no_inline)]
+pub use crate::Stores;
 use crate::discovery::{
     Discovery, DiscoveryOptions, Document, HttpsDirect, HttpsServer, PublishedDocument, Roots,
     RoutesOptions, ServerOptions, TlsFiles, routes,
 };
-use crate::edge::{EdgeConfig, EdgeGateway, EdgeRules, GatewayError, GatewayOptions, Side};
-use crate::lease::{FederationFacade, FederationOptions};
+use crate::edge::{
+    AsyncGuard, EdgeConfig, EdgeGateway, EdgeRules, GatewayError, GatewayOptions, Side,
+};
+use crate::lease::{FederationError, FederationFacade, FederationOptions};
 use crate::router::{RouterBridge, RouterOptions, Routes};
 use crate::security::{
     AuthRequirement, DiscoveredKeys, KeySource, Keys, MxSec, Signer, StaticKeys,
 };
-use crate::session::{SessionDirectory, SessionLimits, SessionsFacade};
+use crate::session::{SessionLimits, SessionOptions, SessionsFacade};
 use crate::{
     AdminApi, ComponentHost, HostOptions, OsRandom, PendingRequests, RealmClient, RealmOptions,
-    RequestLimits, ResolvedClient, SharedReplayGuard, SharedReplayOptions, Sign,
+    RequestLimits, ResolvedClient, Sign,
 };
 use admin::{AdminServer, MAX_CALL_TIMEOUT, REQUEST_TIMEOUT};
-use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, Serve, StageName, StagedGuard};
+use config::{AlgorithmName, ConfigFile, Mailbox, RequiredRealms, Serve};
 pub use config::{Bus, ConfigError, EndpointConfig, GatewayConfig, NatsBuckets, State};
 
 /// The number of envelopes posted over HTTPS that may wait for the gateway.
@@ -53,23 +56,6 @@ const PERMISSIONS_HINT: &str = "check that `local` and `backbone` are not swappe
     matches them, and that all users have the permissions listed in docs/protocol.md §4";
 const ALSO_LISTEN_HINT: &str = "check that the broker in `also_listen` is running, and that its user has the same permissions as on `backbone`";
 const JWKS_HINT: &str = "`mesh federation keygen` prints a JWKS";
-
-/// Persistent storage for a gateway's state.
-#[derive(Clone)]
-pub struct Stores {
-    /// Leases that other realms hold on this realm's events.
-    pub leases: Arc<dyn KeyValue>,
-    /// The session directory.
-    pub sessions: Arc<dyn KeyValue>,
-    /// Replay entries, shared between the gateways of a realm.
-    pub replay: Arc<dyn KeyValue>,
-}
-
-impl fmt::Debug for Stores {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stores").finish_non_exhaustive()
-    }
-}
 
 /// An error from starting or reloading a [`GatewayService`].
 #[derive(Debug, thiserror::Error)]
@@ -129,7 +115,8 @@ pub struct GatewayService {
     admin: AdminServer,
     router: Option<RouterBridge>,
     https: Option<HttpsServer>,
-    async_guards: Vec<StagedGuard>,
+    /// Keeps its cached keys across reloads.
+    security: Option<Arc<dyn AsyncGuard>>,
     sessions: SessionsFacade,
     admin_api: AdminApi,
 }
@@ -171,15 +158,17 @@ impl GatewayService {
         let stores = stores.as_ref();
         let discovery = discovery(config, &clock)?;
         let signer = signer(config)?;
-        let async_guards = async_guards(config, discovery.as_ref(), stores, &clock)?;
-        let edge = edge_config(file, file.rules(&async_guards));
+        let security = security_guard(config, discovery.as_ref())?;
+        let mut edge = edge_config(file, file.rules(security.as_ref()));
+        if let Some(stores) = stores {
+            edge.share_replay(stores, Arc::clone(&clock), &OsRandom::new());
+        }
         let startup = Startup { config, backbone, also_listen, local, stores, signer };
 
         // Leases and sessions start before the gateway admits requests for them.
         let host = startup.host(HostOptions::default());
         let facade = startup.start_leases(&host, &edge).await?;
-        let directory = startup.open_directory(&edge, &clock).await?;
-        let sessions = startup.start_sessions(&host, &edge, &directory).await?;
+        let sessions = startup.start_sessions(&host, &edge).await?;
 
         // The gateway passes the replies of other realms to the client through this table.
         let pending = PendingRequests::new(RequestLimits::default());
@@ -197,7 +186,7 @@ impl GatewayService {
             // An admin call lasts as long as the remote call that it makes.
             let timeout = MAX_CALL_TIMEOUT + REQUEST_TIMEOUT;
             let host = startup.host(HostOptions { timeout, ..HostOptions::default() });
-            let admin_api = AdminApi::start(&host, &facade, &directory)
+            let admin_api = AdminApi::start(&host, &facade, sessions.directory())
                 .await
                 .map_err(with_context("admin API", PERMISSIONS_HINT))?;
             let admin = AdminServer::start(&host, &gateway, &facade, &client)
@@ -220,7 +209,7 @@ impl GatewayService {
             admin,
             router,
             https,
-            async_guards,
+            security,
             sessions,
             admin_api,
         })
@@ -232,7 +221,7 @@ impl GatewayService {
     /// # Errors
     /// Returns an error if the gateway rejects the rules. The previous rules then stay in effect.
     pub async fn reload(&self, config: &GatewayConfig) -> Result<ReloadReport, ServiceError> {
-        let rules = config.file.rules(&self.async_guards);
+        let rules = config.file.rules(self.security.as_ref());
         self.gateway
             .reload(rules)
             .map_err(with_context("rules", "check `rate`, `policy` and `shadow`"))?;
@@ -249,7 +238,7 @@ impl GatewayService {
         subscriptions.iter().map(|status| status.filter.to_string()).collect()
     }
 
-    /// Returns whether all of the gateway's subscriptions are active.
+    /// Returns whether the gateway [is healthy](crate::edge::EdgeStatus::is_healthy).
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         self.gateway.status().is_healthy()
@@ -334,35 +323,24 @@ impl Startup<'_> {
             .map_err(with_context("leases", PERMISSIONS_HINT))
     }
 
-    async fn open_directory(
-        &self,
-        edge: &EdgeConfig,
-        clock: &Arc<dyn Clock>,
-    ) -> Result<Arc<SessionDirectory>, ServiceError> {
-        let store = self.stores.map(|stores| Arc::clone(&stores.sessions));
-        let limits = session_limits(&self.config.file);
-        let directory = SessionDirectory::open(Arc::clone(clock), limits, store)
-            .await
-            .map_err(with_context("sessions", "check the `state` setting"))?;
-        Ok(Arc::new(directory.with_listed(edge.listed_realms())))
-    }
-
     async fn start_sessions(
         &self,
         host: &ComponentHost,
         edge: &EdgeConfig,
-        directory: &Arc<SessionDirectory>,
     ) -> Result<SessionsFacade, ServiceError> {
-        SessionsFacade::start(
-            host,
-            self.backbone.clone(),
-            Arc::clone(directory),
-            edge.facade_policy(Arc::clone(self.local.clock())),
-            self.signer.clone(),
-            Arc::new(OsRandom::new()),
-        )
-        .await
-        .map_err(with_context("sessions", PERMISSIONS_HINT))
+        let options = SessionOptions {
+            limits: session_limits(&self.config.file),
+            store: self.stores.map(|stores| Arc::clone(&stores.sessions)),
+            policy: Some(edge.facade_policy(Arc::clone(self.local.clock()))),
+            signer: self.signer.clone(),
+            listed: edge.listed_realms(),
+            ..SessionOptions::default()
+        };
+        SessionsFacade::start(host, self.backbone.clone(), options).await.map_err(|error| {
+            let is_store = matches!(error, FederationError::Store(_));
+            let hint = if is_store { "check the `state` setting" } else { PERMISSIONS_HINT };
+            with_context("sessions", hint)(error)
+        })
     }
 
     async fn start_gateway(
@@ -488,50 +466,34 @@ fn session_limits(file: &ConfigFile) -> SessionLimits {
     limits
 }
 
-fn async_guards(
+/// Returns the guard that authenticates other realms, if one is configured.
+fn security_guard(
     config: &GatewayConfig,
     discovery: Option<&Arc<Discovery>>,
-    stores: Option<&Stores>,
-    clock: &Arc<dyn Clock>,
-) -> Result<Vec<StagedGuard>, ServiceError> {
-    let mut guards: Vec<StagedGuard> = Vec::new();
-    if let Some(security) = &config.file.security {
-        let mut static_keys = StaticKeys::new();
-        for (realm, peer) in &config.file.peers {
-            let Some(path) = peer.jwks.as_ref().map(|path| config.resolve(path)) else { continue };
-            static_keys = static_keys.with(realm.clone(), read_jwks(&path)?);
-        }
-        let keys: Arc<dyn KeySource> = match discovery {
-            Some(discovery) => Arc::new((static_keys, DiscoveredKeys::new(Arc::clone(discovery)))),
-            None => Arc::new(static_keys),
-        };
-        let required = match security.required() {
-            RequiredRealms::All => AuthRequirement::All,
-            RequiredRealms::None => AuthRequirement::Off,
-            RequiredRealms::Listed(realms) => {
-                AuthRequirement::Realms(realms.iter().cloned().collect())
-            }
-        };
-        let guard = MxSec::new(config.realm().clone(), keys).with_required(required);
-        let mut guard = security.matrix3.iter().cloned().fold(guard, MxSec::allow_matrix3);
-        for (realm, peer) in &config.file.peers {
-            if let Some(issuers) = &peer.issuers {
-                guard = guard.with_issuers(realm.clone(), issuers.get_ref());
-            }
-        }
-        guards.push((StageName::Security, Arc::new(guard)));
+) -> Result<Option<Arc<dyn AsyncGuard>>, ServiceError> {
+    let Some(security) = &config.file.security else { return Ok(None) };
+    let mut static_keys = StaticKeys::new();
+    for (realm, peer) in &config.file.peers {
+        let Some(path) = peer.jwks.as_ref().map(|path| config.resolve(path)) else { continue };
+        static_keys = static_keys.with(realm.clone(), read_jwks(&path)?);
     }
-    if let Some(stores) = stores {
-        let guard = SharedReplayGuard::new(
-            Arc::clone(&stores.replay),
-            config.realm().clone(),
-            Arc::clone(clock),
-            &OsRandom::new(),
-            SharedReplayOptions::default(),
-        );
-        guards.push((StageName::Replay, Arc::new(guard)));
+    let keys: Arc<dyn KeySource> = match discovery {
+        Some(discovery) => Arc::new((static_keys, DiscoveredKeys::new(Arc::clone(discovery)))),
+        None => Arc::new(static_keys),
+    };
+    let required = match security.required() {
+        RequiredRealms::All => AuthRequirement::All,
+        RequiredRealms::None => AuthRequirement::Off,
+        RequiredRealms::Listed(realms) => AuthRequirement::Realms(realms.iter().cloned().collect()),
+    };
+    let guard = MxSec::new(config.realm().clone(), keys).with_required(required);
+    let mut guard = security.matrix3.iter().cloned().fold(guard, MxSec::allow_matrix3);
+    for (realm, peer) in &config.file.peers {
+        if let Some(issuers) = &peer.issuers {
+            guard = guard.with_issuers(realm.clone(), issuers.get_ref());
+        }
     }
-    Ok(guards)
+    Ok(Some(Arc::new(guard)))
 }
 
 fn signer(config: &GatewayConfig) -> Result<Option<Arc<dyn Sign>>, ServiceError> {

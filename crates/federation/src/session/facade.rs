@@ -12,13 +12,18 @@ use mesh_core::json::{JsonKind, RawJson};
 use mesh_core::mx::{EdgeCode, ErrorBody, MsgType, MxPath, Profile};
 use mesh_core::name::RealmName;
 use mesh_core::port::{Connection, PublishOptions, TransportError};
+use mesh_core::store::KeyValue;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{SessionDirectory, SessionError};
-use super::table::{Session, SessionRefusal};
+use super::table::{Session, SessionLimits, SessionRefusal};
 use crate::event::{Event, EventError};
-use crate::lease::bad_request;
-use crate::{Call, ComponentHost, HostError, Random, Registration, Remote, Reply, Sign};
+use crate::lease::{FederationError, bad_request};
+use crate::{
+    Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Registration, Remote, Reply,
+    Sign,
+};
 
 /// Error codes of the session commands.
 pub mod codes {
@@ -43,22 +48,63 @@ const COMMAND_PREFIX: &str = "sessions.accepts.";
 ///
 /// Another realm can use a command only if the policy allows it. Lookups and pushes skip every
 /// session that the current policy would refuse to register, including sessions loaded from a store.
+///
+/// [`RealmOptions::sessions`](crate::RealmOptions::sessions) starts one with an embedded gateway.
 pub struct SessionsFacade {
     sessions: Arc<Sessions>,
     backbone: Connection,
     signer: Option<Arc<dyn Sign>>,
     random: Arc<dyn Random>,
-    registrations: Vec<Registration>,
+    registrations: Mutex<Vec<Registration>>,
+}
+
+/// Options for a [`SessionsFacade`].
+#[derive(Debug, Clone)]
+#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
+pub struct SessionOptions {
+    /// Limits on the lifetime and number of sessions.
+    pub limits: SessionLimits,
+    /// The store that persists sessions. Without one, sessions end with the process.
+    pub store: Option<Arc<dyn KeyValue>>,
+    /// Decides which realms may have sessions. Use
+    /// [`EdgeConfig::facade_policy`](crate::edge::EdgeConfig::facade_policy) to follow a gateway's
+    /// policy. Default: every realm whose commands pass the gateway.
+    ///
+    /// **Without MXSEC/1, such a realm can claim any principal, and receive its pushes.**
+    pub policy: Option<Arc<dyn Policy>>,
+    /// Signs pushed events. Default: none.
+    pub signer: Option<Arc<dyn Sign>>,
+    /// The realms that are exempt from the total and per-principal limits. Default: none.
+    pub listed: ListedRealms,
+    /// The source of message IDs.
+    pub random: Arc<dyn Random>,
+}
+
+impl Default for SessionOptions {
+    fn default() -> Self {
+        Self {
+            limits: SessionLimits::default(),
+            store: None,
+            policy: None,
+            signer: None,
+            listed: ListedRealms::default(),
+            random: Arc::new(OsRandom::new()),
+        }
+    }
 }
 
 /// A directory and the policy that controls access to it.
 struct Sessions {
     directory: Arc<SessionDirectory>,
     realm: RealmName,
-    policy: Arc<dyn Policy>,
+    policy: Option<Arc<dyn Policy>>,
 }
 
 impl Sessions {
+    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
+        self.policy.as_ref().map_or(PolicyDecision::Allow, |policy| policy.decide(inbound))
+    }
+
     /// Describes a session command from `realm` to the policy.
     fn command<'a>(&'a self, path: &'a str, realm: &'a RealmName, profile: Profile) -> Inbound<'a> {
         let mut inbound = Inbound::new(MsgType::Cmd);
@@ -74,7 +120,7 @@ impl Sessions {
         let mut inbound = self.command(call.path.as_str(), &remote.realm, remote.profile);
         inbound.principal_key = remote.principal_key.as_deref();
         inbound.authenticated = remote.authenticated;
-        match self.policy.decide(&inbound) {
+        match self.decide(&inbound) {
             PolicyDecision::Allow => Ok(()),
             PolicyDecision::Deny(reason) => {
                 Err(ErrorBody::from_edge_code(EdgeCode::PolicyDenied, reason))
@@ -91,7 +137,7 @@ impl Sessions {
             // Authentication is checked at each registration and heartbeat, and is not stored.
             inbound.authenticated = true;
             inbound.principal_key = Some(principal);
-            self.policy.decide(&inbound) == PolicyDecision::Allow
+            self.decide(&inbound) == PolicyDecision::Allow
         });
         sessions
     }
@@ -120,32 +166,32 @@ pub enum PushError {
 }
 
 impl SessionsFacade {
-    /// Starts serving `directory` in the host's realm. Use
-    /// [`EdgeConfig::facade_policy`](crate::edge::EdgeConfig::facade_policy) as `policy` to follow a
-    /// gateway's policy.
+    /// Loads the stored sessions, and starts serving the commands in the host's realm.
     ///
     /// # Errors
-    /// Returns an error if the commands cannot be registered on the local bus.
+    /// Returns an error if the store or the local bus fails.
     pub async fn start(
         host: &ComponentHost,
         backbone: Connection,
-        directory: Arc<SessionDirectory>,
-        policy: Arc<dyn Policy>,
-        signer: Option<Arc<dyn Sign>>,
-        random: Arc<dyn Random>,
-    ) -> Result<Self, HostError> {
+        options: SessionOptions,
+    ) -> Result<Self, FederationError> {
+        let SessionOptions { limits, store, policy, signer, listed, random } = options;
+        let clock = Arc::clone(host.local().clock());
+        let directory =
+            Arc::new(SessionDirectory::open(clock, limits, store).await?.with_listed(listed));
         let sessions = Arc::new(Sessions { directory, realm: host.realm().clone(), policy });
-        let registrations = vec![
+        let registrations = Mutex::new(vec![
             accept(host, &sessions, "register", register).await?,
             accept(host, &sessions, "heartbeat", heartbeat).await?,
             accept(host, &sessions, "lookup", lookup).await?,
-        ];
+        ]);
         Ok(Self { sessions, backbone, signer, random, registrations })
     }
 
     /// Stops serving the commands, and waits up to `timeout` for those that are under way.
-    pub async fn close(self, timeout: Duration) {
-        join_all(self.registrations.into_iter().map(|command| command.close(timeout))).await;
+    pub async fn close(&self, timeout: Duration) {
+        let registrations = std::mem::take(&mut *self.registrations.lock());
+        join_all(registrations.into_iter().map(|command| command.close(timeout))).await;
     }
 
     /// Returns the directory.

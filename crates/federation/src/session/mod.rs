@@ -14,5 +14,5 @@ mod table;
 mod tests;
 
 pub use directory::{DirectoryStatus, SessionDirectory, SessionError};
-pub use facade::{PushError, PushResult, SessionsFacade, codes};
+pub use facade::{PushError, PushResult, SessionOptions, SessionsFacade, codes};
 pub use table::{Session, SessionLimits, SessionRefusal};

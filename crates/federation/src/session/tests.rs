@@ -26,17 +26,9 @@ async fn directory(fixture: &Fixture, store: Option<&MemoryKv>) -> Arc<SessionDi
     Arc::new(SessionDirectory::open(clock, SessionLimits::default(), store).await.unwrap())
 }
 
-fn allow_sessions() -> PrefixDeny {
-    PrefixDeny::new(["admin"])
-}
-
 async fn facade(fixture: &Fixture) -> SessionsFacade {
-    let sessions = directory(fixture, None).await;
-    let policy = Arc::new(allow_sessions());
-    let random = Arc::new(SeededRandom::new(1));
-    SessionsFacade::start(&fixture.host("g1"), fixture.connect(), sessions, policy, None, random)
-        .await
-        .unwrap()
+    let options = SessionOptions::default();
+    SessionsFacade::start(&fixture.host("g1"), fixture.connect(), options).await.unwrap()
 }
 
 #[tokio::test]
@@ -112,16 +104,11 @@ async fn identity_comes_from_gateway_not_from_body() {
 #[tokio::test]
 async fn push_reports_the_outcome_for_each_tab() {
     let fixture = Fixture::new();
-    let sessions = directory(&fixture, None).await;
     let backbone = FaultyTransport::new(fixture.connect());
     let backbone =
         backbone.fail(mailbox("ada.denied", Profile::MxEnv1), ErrorKind::Denied).connection();
-    let policy = Arc::new(allow_sessions());
-    let random = Arc::new(SeededRandom::new(1));
-    let facade =
-        SessionsFacade::start(&fixture.host("g1"), backbone, sessions, policy, None, random)
-            .await
-            .unwrap();
+    let options = SessionOptions::default();
+    let facade = SessionsFacade::start(&fixture.host("g1"), backbone, options).await.unwrap();
     let mut laptop = fixture.mailbox("ada.laptop", Profile::MxEnv1).await;
     let mut old = fixture.mailbox("ada.old", Profile::Matrix3).await;
     let mut bob = fixture.mailbox("bob", Profile::MxEnv1).await;
@@ -158,17 +145,18 @@ async fn restored_sessions_and_commands_follow_the_current_policy() {
     let previous = directory(&fixture, Some(&store)).await;
     previous.register("ada", &realm("laptop"), Profile::MxEnv1).await.unwrap();
     let config = EdgeConfig::new(realm("home"));
-    let random = Arc::new(SeededRandom::new(1));
-    let sessions = directory(&fixture, Some(&store)).await;
-    let policy = config.facade_policy(Arc::new(fixture.clock.clone()));
-    let edge = Edge::new(config, random.clone()).unwrap();
+    let options = SessionOptions {
+        store: Some(Arc::new(store)),
+        policy: Some(config.facade_policy(Arc::new(fixture.clock.clone()))),
+        ..SessionOptions::default()
+    };
+    let edge = Edge::new(config, Arc::new(SeededRandom::new(1))).unwrap();
     let host = fixture.host("g1");
-    let facade = SessionsFacade::start(&host, fixture.connect(), sessions, policy, None, random);
-    let facade = facade.await.unwrap();
+    let facade = SessionsFacade::start(&host, fixture.connect(), options).await.unwrap();
     for (rules, open) in [
-        (EdgeRules::default(), false),
+        (EdgeRules::default(), true),
         (EdgeRules::default().policy(PrefixDeny::new(["sessions"])), false),
-        (EdgeRules::default().policy(allow_sessions()), true),
+        (EdgeRules::default().policy(PrefixDeny::new(["admin"])), true),
     ] {
         edge.reload(rules).unwrap();
         let pushed = facade.push("ada", &path("root.emits.message"), &json("1")).await;

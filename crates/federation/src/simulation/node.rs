@@ -119,7 +119,7 @@ impl Simulation {
         }
         let mut config = EdgeConfig::new(current.realm.clone());
         if self.low_limits {
-            config.rules.rate.per_realm = Quota::new(2, 1).unwrap();
+            config.rules.rate.per_realm = Quota::per_second(1.try_into().unwrap());
             config.limits.pending_per_realm = 2;
         }
         let mut table = LeaseTable::new(LeaseLimits::default());

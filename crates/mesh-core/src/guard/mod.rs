@@ -17,7 +17,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::mx::{Envelope, MsgType, Profile, ReplyEnvelopeLegacy};
+use crate::mx::{Envelope, MsgType, MxPath, MxRealm, Profile, ReplyEnvelopeLegacy};
 use crate::port::Clock;
 use crate::time::Timestamp;
 
@@ -180,6 +180,8 @@ impl Refusal {
 /// inbound.to_path = Some("mail.accepts.send");
 /// inbound.msg_id = Some("m-1");
 /// assert!(inbound.kind.expects_reply());
+/// assert!(inbound.path().is_some_and(|path| path.component_path() == "mail"));
+/// assert!(inbound.sender().is_some_and(|realm| realm.as_str() == "acme.com"));
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -188,11 +190,11 @@ pub struct Inbound<'a> {
     pub kind: MsgType,
     /// The profile name, such as `mxenv1`. Empty if unknown.
     pub profile: &'a str,
-    /// The claimed source realm. Some legacy replies omit it.
+    /// The text of [`sender`](Self::sender).
     pub from_realm: Option<&'a str>,
     /// The destination realm.
     pub to_realm: Option<&'a str>,
-    /// The destination path, in the form used for routing.
+    /// The text of [`path`](Self::path), in the form used for routing.
     pub to_path: Option<&'a str>,
     /// The realm that should receive the reply.
     pub reply_to_realm: Option<&'a str>,
@@ -285,6 +287,21 @@ impl<'a> Inbound<'a> {
             encoded_bytes,
             ..Self::new(if reply.ok { MsgType::Result } else { MsgType::Nack })
         }
+    }
+
+    /// Returns the destination path, or `None` for a legacy reply, which has none.
+    ///
+    /// Compare its parts instead of its text: `eu/billing.accepts.pay` also reaches a component
+    /// named `billing`, under the mount `eu`.
+    #[must_use]
+    pub fn path(&self) -> Option<MxPath<'a>> {
+        MxPath::new(self.to_path?).ok()
+    }
+
+    /// Returns the realm that the message claims to come from. Some legacy replies omit it.
+    #[must_use]
+    pub fn sender(&self) -> Option<MxRealm<'a>> {
+        MxRealm::new(self.from_realm?).ok()
     }
 
     /// Returns the ID used for replay detection: `msgId`, or else `correlationId` (protocol §8).

@@ -166,6 +166,15 @@ impl fmt::Debug for RateLimitGuard {
 }
 
 /// The size and refill rate of a token bucket.
+///
+/// ```
+/// use mesh_core::guard::{Quota, RateLimits};
+///
+/// let mut limits = RateLimits::default();
+/// limits.listed.insert("shop.example".parse()?, Quota::per_second(500.try_into()?));
+/// limits.per_realm = Quota::per_second(10.try_into()?).with_burst(200.try_into()?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
     /// The maximum burst size.
@@ -175,21 +184,16 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Returns `None` if either number is zero.
+    /// Allows `messages` a second, with bursts of twice as many.
     #[must_use]
-    pub const fn new(burst: u32, per_second: u32) -> Option<Self> {
-        match (NonZeroU32::new(burst), NonZeroU32::new(per_second)) {
-            (Some(burst), Some(per_second)) => Some(Self { burst, per_second }),
-            _ => None,
-        }
+    pub const fn per_second(messages: NonZeroU32) -> Self {
+        Self { burst: messages.saturating_add(messages.get()), per_second: messages }
     }
 
-    /// Creates a quota from non-zero constants.
-    const fn from_constants(burst: u32, per_second: u32) -> Self {
-        match Self::new(burst, per_second) {
-            Some(quota) => quota,
-            None => Self { burst: NonZeroU32::MIN, per_second: NonZeroU32::MIN },
-        }
+    /// Sets the maximum burst size.
+    #[must_use]
+    pub const fn with_burst(self, burst: NonZeroU32) -> Self {
+        Self { burst, ..self }
     }
 }
 
@@ -210,8 +214,8 @@ pub struct RateLimits {
 impl Default for RateLimits {
     fn default() -> Self {
         Self {
-            per_realm: Quota::from_constants(100, 50),
-            total: Some(Quota::from_constants(1_000, 500)),
+            per_realm: Quota::per_second(NonZeroU32::MIN.saturating_add(49)),
+            total: Some(Quota::per_second(NonZeroU32::MIN.saturating_add(499))),
             listed: BTreeMap::new(),
             max_realms: 4_096,
         }

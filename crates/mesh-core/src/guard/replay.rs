@@ -268,9 +268,9 @@ impl ReplayLimits {
     /// use mesh_core::guard::{Quota, RateLimits, ReplayLimits};
     ///
     /// let mut rates = RateLimits::default();
-    /// rates.listed.insert("shop.example".parse()?, Quota::new(100, 200).unwrap());
+    /// rates.listed.insert("shop.example".parse()?, Quota::per_second(200.try_into()?));
     /// let limits = ReplayLimits::default().sized_for(&rates);
-    /// assert_eq!(limits.per_realm, 200 * 300 + 100);
+    /// assert_eq!(limits.per_realm, 200 * 300 + 400);
     /// assert_eq!(limits.listed.len(), 1);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

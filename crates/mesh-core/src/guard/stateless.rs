@@ -192,6 +192,10 @@ impl<P: Policy> Guard for PolicyGuard<P> {
 /// Prefixes match whole path parts: `admin` denies `admin.accepts.stop` and
 /// `admin/users.accepts.list`, but not `administration.accepts.list`. An empty prefix denies all.
 ///
+/// **A prefix matches from the start of the path, including its mounts.** `admin` therefore does not
+/// deny `eu/admin.accepts.stop`; list `eu/admin` too. To close a component under every mount, write
+/// a [`Policy`] that compares the `component_path` of [`Inbound::path`].
+///
 /// ```
 /// use mesh_core::guard::{Inbound, Policy, PrefixDeny, PolicyDecision};
 /// use mesh_core::mx::MsgType;
@@ -200,7 +204,7 @@ impl<P: Policy> Guard for PolicyGuard<P> {
 /// let mut inbound = Inbound::new(MsgType::Cmd);
 /// inbound.to_path = Some("admin.accepts.stop");
 /// assert!(matches!(policy.decide(&inbound), PolicyDecision::Deny(_)));
-/// inbound.to_path = Some("mail.accepts.send");
+/// inbound.to_path = Some("eu/admin.accepts.stop");
 /// assert_eq!(policy.decide(&inbound), PolicyDecision::Allow);
 /// ```
 #[derive(Debug, Clone)]

@@ -3,20 +3,21 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mesh_core::message::{HeaderName, HeaderValue, Message};
+use mesh_core::message::Message;
 use mesh_core::mx::{Envelope, MailboxKind, MsgType, Profile, RemoteReply, ReplyId, Topic, decode};
 use mesh_core::name::RealmName;
 use mesh_core::port::{
     Capability, ErrorKind, Operation, PublishOptions, SubscribeOptions, TransportError,
 };
 
-use super::{Phase, REPLICA_HEADER, Shared, replica_subject, supports};
+use super::{Phase, Shared, supports};
 use crate::counters::increment;
+use crate::edge::action::DropCause;
 use crate::edge::ordering::Ticket;
 use crate::edge::{Action, DroppedMessage, LocalEvent, LocalRequest, OutgoingReply};
 use crate::local::first_message;
 use crate::remote::is_watch_path;
-use crate::{PendingRequests, ReplyMatch, SignError};
+use crate::{ReplyMatch, SignError};
 
 /// The reply to a request that was not forwarded.
 enum ErrorReply {
@@ -41,37 +42,6 @@ impl Shared {
         }
     }
 
-    /// Processes a reply or watched event that a replica received but could not match, or its
-    /// [announcement of a gap](Self::announce_gap).
-    pub(super) async fn handle_forwarded(&self, message: Message) {
-        let is_own = message.headers().value(REPLICA_HEADER) == Some(&*self.replica_id);
-        if is_own {
-            return;
-        }
-        if message.payload().is_empty() {
-            return self
-                .options
-                .pending_requests
-                .iter()
-                .for_each(PendingRequests::report_mailbox_gap);
-        }
-        if let Some(event) = self.watch_event(&message) {
-            if self.is_watched(&event) {
-                // The other replica's guards dropped the event, so it must pass the guards here.
-                self.handle(MailboxKind::default(), message.clone()).await;
-            }
-            return;
-        }
-
-        // A reply has already passed the other replica's guards.
-        let decoded = decode(message.payload(), self.edge.limits.max_bytes);
-        let reply = decoded.ok().and_then(|decoded| decoded.as_reply());
-        match reply.map(|reply| self.complete(&reply)) {
-            Some(ReplyMatch::Matched) => increment(&self.edge.counters.replies_from_replica),
-            _ => increment(&self.edge.counters.replies_unmatched),
-        }
-    }
-
     /// Checks and forwards a message. Returns the error reply that remains to be sent.
     async fn process(&self, mailbox: MailboxKind, message: Message) -> Option<ErrorReply> {
         let mut action = self.edge.receive(message.payload(), mailbox, self.now());
@@ -85,8 +55,8 @@ impl Shared {
                 Action::AwaitGuard(check) => {
                     action = check.run(&self.edge, &**self.backbone.clock()).await;
                 }
-                Action::Drop(DroppedMessage { guard, reason }) => {
-                    self.follow_up_watched_event(guard, &message).await;
+                Action::Drop(DroppedMessage { guard, reason, cause }) => {
+                    self.follow_up_watched_event(cause, &message).await;
                     tracing::debug!(?mailbox, guard, %reason, "message dropped");
                     return None;
                 }
@@ -111,28 +81,32 @@ impl Shared {
         }
     }
 
-    /// Does nothing unless the message that `guard` has dropped may belong to a watch.
-    async fn follow_up_watched_event(&self, guard: &str, message: &Message) {
-        if guard == "rate"
-            && let Some(event) = self.watch_event(message)
-            && !self.warned_of_rate.swap(true, Ordering::Relaxed)
-        {
-            let realm = event.from.realm.as_str();
-            tracing::warn!(
-                "dropping watched events above the rate limit; if this traffic is expected, raise \
-                 `peers.{realm:?}.rate` (in Rust, `RateLimits::listed`)"
-            );
-        }
-        // Only the replica that runs a watch knows that its events were requested.
-        if self.edge.may_exempt_watched(guard)
-            && let Some(event) = self.watch_event(message)
-            && !self.is_watched(&event)
-        {
-            self.forward_to_replicas(message).await;
+    /// Does nothing unless the dropped message may belong to a watch.
+    async fn follow_up_watched_event(&self, cause: DropCause, message: &Message) {
+        match cause {
+            DropCause::RateLimited => {
+                let Some(event) = self.watch_event(message) else { return };
+                if !self.warned_of_rate.swap(true, Ordering::Relaxed) {
+                    let realm = event.from.realm.as_str();
+                    tracing::warn!(
+                        "dropping watched events above the rate limit; if this traffic is expected, \
+                         raise `peers.{realm:?}.rate` (in Rust, `RateLimits::listed`)"
+                    );
+                }
+            }
+            // Only the replica that runs a watch knows that its events were requested.
+            DropCause::Denied => {
+                let Some(event) = self.watch_event(message) else { return };
+                if !self.is_watched(&event) && !self.forward_to_replicas(message).await {
+                    self.edge.losses.record(&event, 0);
+                }
+            }
+            // These drops precede the rate limit, so forwarding them could flood the local bus.
+            DropCause::Invalid | DropCause::PossibleDuplicate => {}
         }
     }
 
-    fn is_watched(&self, event: &Envelope<'_>) -> bool {
+    pub(super) fn is_watched(&self, event: &Envelope<'_>) -> bool {
         self.options.pending_requests.as_ref().is_some_and(|requests| requests.is_watched(event))
     }
 
@@ -162,7 +136,7 @@ impl Shared {
     }
 
     /// Delivers another realm's reply to the local caller that awaits it.
-    fn complete(&self, reply: &RemoteReply<'_>) -> ReplyMatch {
+    pub(super) fn complete(&self, reply: &RemoteReply<'_>) -> ReplyMatch {
         match &self.options.pending_requests {
             Some(requests) => requests.complete(reply),
             None => ReplyMatch::Unknown,
@@ -170,7 +144,7 @@ impl Shared {
     }
 
     /// Decodes `message` if it is an event that may belong to a watch on any replica.
-    fn watch_event<'a>(&self, message: &'a Message) -> Option<Envelope<'a>> {
+    pub(super) fn watch_event<'a>(&self, message: &'a Message) -> Option<Envelope<'a>> {
         let decoded = decode(message.payload(), self.edge.limits.max_bytes).ok()?;
         let event = decoded.into_envelope(self.edge.realm())?;
         (event.kind == MsgType::Evt && is_watch_path(&event.to.path)).then_some(event)
@@ -233,20 +207,16 @@ impl Shared {
 
     async fn forward_event(&self, event: LocalEvent<'_>, turn: Option<EventTurn<'_>>) {
         increment(&self.admitted_events);
-        let publish = async {
-            if let Some(turn) = &turn {
-                self.wait_for_earlier_events(turn).await?;
-            }
-            self.publish_local(event.message.clone()).await
+        let Err(error) = self.publish_in_turn(event.message.clone(), turn).await else {
+            return increment(&self.edge.counters.events_forwarded);
         };
-        let result = publish.await;
-        // The next event may proceed, whether or not this one was published.
-        drop(turn);
-
-        let Err(error) = result else { return increment(&self.edge.counters.events_forwarded) };
         // The full error contains the path, which is untrusted.
         if self.may_warn() {
-            tracing::warn!(kind = %error.kind(), "failed to forward an event from another realm");
+            let cause = match error.kind() {
+                ErrorKind::Full => "too many events are waiting for the local bus".to_owned(),
+                kind => kind.to_string(),
+            };
+            tracing::warn!(cause, "failed to forward an event from another realm");
         }
         tracing::debug!(path = %event.message.subject(), %error, "event not forwarded");
         if let Some(release) = self.edge.event_failed(event, error.kind()) {
@@ -254,59 +224,31 @@ impl Shared {
         }
     }
 
-    async fn wait_for_earlier_events(&self, turn: &EventTurn<'_>) -> Result<(), TransportError> {
-        // An event that need not wait takes no permit. One that gets no permit fails at once.
-        let timeout = async {
-            if let Ok(_permit) = self.queued_events.try_acquire(&turn.sender) {
-                self.backbone.clock().sleep(self.options.send_timeout).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            () = turn.ticket.ready() => Ok(()),
-            () = timeout => Err(TransportError::new(ErrorKind::Full, Operation::Publish)
-                .with_detail("earlier events are still in flight")),
-        }
-    }
-
-    /// Publishes an unmatched reply or watched event for the other replicas, which may expect it.
-    async fn forward_to_replicas(&self, reply: &Message) {
-        let counters = &self.edge.counters;
-        let subject = match replica_subject(self.edge.realm()) {
-            Ok(subject) if self.options.forward_replies => subject,
-            _ => return increment(&counters.replies_unmatched),
-        };
-        match self.publish_to_replicas(Message::new(subject, reply.payload().clone())).await {
-            Ok(()) => increment(&counters.replies_to_replica),
-            Err(error) => {
-                increment(&counters.replies_unmatched);
-                if self.may_warn() {
-                    tracing::warn!(%error, "failed to forward a reply to the other replicas");
+    /// Publishes an event after the earlier ones of its queue, without waiting for their results.
+    async fn publish_in_turn(
+        &self,
+        event: Message,
+        mut turn: Option<EventTurn<'_>>,
+    ) -> Result<(), TransportError> {
+        let permit = turn.as_ref().and_then(|it| self.queued_events.try_acquire(&it.sender).ok());
+        if let Some(turn) = &turn {
+            // An event without a permit may not wait.
+            let timeout = async {
+                if permit.is_some() {
+                    self.backbone.clock().sleep(self.options.send_timeout).await;
                 }
+            };
+            tokio::select! {
+                biased;
+                () = turn.ticket.ready() => {}
+                () = timeout => return Err(TransportError::new(ErrorKind::Full, Operation::Publish)),
             }
         }
-    }
-
-    /// Tells the other replicas that a mailbox may have lost events of their watches, with an empty
-    /// message. Returns `false` if that must be tried again.
-    pub(super) async fn announce_gap(&self) -> bool {
-        match replica_subject(self.edge.realm()) {
-            Ok(subject) if self.options.forward_replies => {
-                let result = self.publish_to_replicas(Message::new(subject, Vec::new())).await;
-                result.err().is_none_or(|error| error.kind() == ErrorKind::Denied)
-            }
-            _ => true,
-        }
-    }
-
-    async fn publish_to_replicas(&self, mut message: Message) -> Result<(), TransportError> {
-        // This replica receives the message too, and recognises it by the header.
-        if let Ok(name) = HeaderName::new(REPLICA_HEADER)
-            && let Ok(value) = HeaderValue::new(self.replica_id.clone())
-        {
-            message = message.with_header(name, value);
-        }
-        self.publish_local(message).await
+        let transport = self.local.transport();
+        let pending = transport.publish_pipelined(event, PublishOptions::confirmed()).await?;
+        // The permits limit the unconfirmed events, so one without a permit keeps its turn.
+        turn.take_if(|_| permit.is_some());
+        pending.await
     }
 
     /// Sends a component's reply to the calling realm.

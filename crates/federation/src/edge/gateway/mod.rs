@@ -1,7 +1,8 @@
 //! Runs an [`Edge`] between a backbone connection and a local connection.
 //!
-//! This module starts and stops the gateway. `tasks` contains its background tasks, and `forward`
-//! carries out the [`Action`](super::Action) for one message.
+//! This module starts and stops the gateway. `tasks` contains its background tasks, `forward`
+//! carries out the [`Action`](super::Action) for one message, and `replicas` talks to the realm's
+//! other gateways.
 //!
 //! | Phase | Mailbox tasks | Other tasks |
 //! |---|---|---|
@@ -12,6 +13,7 @@
 //! Only [`EdgeGateway::close`] changes the phase, and only in that order.
 
 mod forward;
+mod replicas;
 mod tasks;
 
 use std::iter;
@@ -24,13 +26,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use mesh_core::guard::{ChainCounters, Now};
 use mesh_core::message::Message;
-use mesh_core::mx::{MailboxKind, MxPath, Topic, TopicError};
+use mesh_core::mx::MailboxKind;
 use mesh_core::name::RealmName;
 use mesh_core::port::{
-    self, Capability, Connection, ConnectionState, ErrorKind, Operation, PublishOptions,
-    QueueGroup, SubscribeOptions, TransportError,
+    self, Capability, Connection, ConnectionState, PublishOptions, QueueGroup, SubscribeOptions,
+    TransportError,
 };
-use mesh_core::subject::Subject;
 use mesh_core::text::error_chain;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -45,9 +46,6 @@ use super::status::{EdgeStatus, Metrics, MonitoredSubscription, Side, Subscripti
 use crate::PendingRequests;
 use crate::limiter::RealmLimiter;
 use crate::local::reply_filter;
-
-/// The header that identifies the replica that forwarded a reply.
-const REPLICA_HEADER: &str = "x-mx-edge";
 
 /// The number of warnings about single messages per cleanup interval. Other realms can cause any
 /// number of failures, which the counters still include.
@@ -138,12 +136,15 @@ struct Shared {
     /// Whether this cleanup interval has had its warning about rate-limited watched events.
     warned_of_rate: AtomicBool,
     order: EventOrder,
-    /// Limits the events that wait for earlier events.
+    /// Limits the events that wait for earlier events or for their confirmation.
     queued_events: RealmLimiter,
     /// Events that passed all guards.
     admitted_events: AtomicU64,
     /// Wakes the timeout task when it has no deadline to wait for.
     request_added: Notify,
+    /// The monotonic time until which a replica with other state counts as running.
+    conflict_until: Mutex<Duration>,
+    conflict_found: Notify,
     metrics: Metrics,
     mailboxes: Mutex<Vec<Arc<Mutex<SubscriptionStatus>>>>,
     local_subscriptions: Vec<Arc<Mutex<SubscriptionStatus>>>,
@@ -286,7 +287,8 @@ impl EdgeGateway {
         let drained = port::timeout(&**shared.backbone.clock(), timeout, drain).await.is_some();
         let mut report = EdgeReport::default();
         if !drained {
-            report.timed_out = shared.time_out_all().await;
+            // The messages that are about to be abandoned may include other replicas' watched events.
+            (report.timed_out, _) = tokio::join!(shared.time_out_all(), shared.announce_gap());
             report.abandoned = (edge.in_flight() + edge.waiting()) as u64;
         }
 
@@ -312,7 +314,7 @@ impl EdgeGateway {
 struct LocalSubscriptions {
     /// All replies from components, if one wildcard subscription receives them.
     replies: Option<MonitoredSubscription>,
-    /// The replies and watched events that other replicas forward.
+    /// The messages between replicas.
     forwarded: Option<MonitoredSubscription>,
 }
 
@@ -345,14 +347,15 @@ async fn subscribe_to_replicas(
     local: &Connection,
     options: &GatewayOptions,
 ) -> Result<Option<MonitoredSubscription>, TransportError> {
-    if options.pending_requests.is_none() || !options.forward_replies {
+    if !options.forward_replies {
         return Ok(None);
     }
-    let subject = replica_subject(realm).map_err(|error| {
-        TransportError::new(ErrorKind::Invalid, Operation::Subscribe).with_source(error)
-    })?;
+    let filter = replicas::subject(realm)?.into();
     let subscribe = SubscribeOptions { buffer: options.buffer, ..SubscribeOptions::default() };
-    Ok(Some(MonitoredSubscription::open(local, Side::Local, subject.into(), subscribe).await?))
+    let mut messages = MonitoredSubscription::open(local, Side::Local, filter, subscribe).await?;
+    // They include watched events, and the gaps of other replicas.
+    messages.pending_requests.clone_from(&options.pending_requests);
+    Ok(Some(messages))
 }
 
 fn mailbox_kinds(realm: &RealmName, options: &GatewayOptions) -> Vec<MailboxKind> {
@@ -395,6 +398,7 @@ impl Tasks {
         }
         if let Some(forwarded) = subscriptions.forwarded {
             tasks.others.spawn(Arc::clone(shared).run_forwarded(forwarded.into_stream()));
+            tasks.others.spawn(Arc::clone(shared).run_announcements());
         }
         tasks.others.spawn(Arc::clone(shared).run_timeouts());
         tasks.others.spawn(Arc::clone(shared).run_cleanup());
@@ -424,6 +428,8 @@ impl Shared {
             queued_events: limiter(buffer.saturating_mul(4), buffer),
             admitted_events: AtomicU64::new(0),
             request_added: Notify::new(),
+            conflict_until: Mutex::default(),
+            conflict_found: Notify::new(),
             metrics: Metrics::new(backbone.system(), edge.realm()),
             mailboxes: Mutex::default(),
             local_subscriptions: subscriptions.statuses(),
@@ -491,16 +497,11 @@ impl Shared {
             realms: self.edge.in_flight.realms(),
             waiting: self.edge.waiting(),
             outgoing_requests: self.options.pending_requests.as_ref().map(PendingRequests::counts),
+            replica_conflict: self.has_replica_conflict(),
         }
     }
 }
 
 fn supports(connection: &Connection, capability: Capability) -> bool {
     connection.transport().capabilities().has(capability)
-}
-
-/// Returns the subject on which replicas forward replies to each other. Other realms cannot send to
-/// it, because its path starts with `_`.
-fn replica_subject(realm: &RealmName) -> Result<Subject, TopicError> {
-    Topic::internal(realm, &MxPath::new("_edge.emits.reply")?)
 }

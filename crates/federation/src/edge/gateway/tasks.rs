@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
+use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::message::Message;
@@ -122,9 +123,9 @@ impl Shared {
         self.drive(jobs.boxed(), usize::MAX, Phase::Stopped).await;
     }
 
-    /// Handles the replies and watched events that other replicas forward.
+    /// Handles the messages between replicas.
     pub(super) async fn run_forwarded(self: Arc<Self>, messages: BoxStream<'static, Message>) {
-        let jobs = messages.map(|message| self.handle_forwarded(message));
+        let jobs = messages.map(|message| self.handle_replica_message(message));
         self.drive(jobs.boxed(), self.options.concurrency.get(), Phase::Stopped).await;
     }
 
@@ -152,8 +153,8 @@ impl Shared {
     /// Frees guard state, sends loss notices and reports metrics, periodically and at shutdown.
     pub(super) async fn run_cleanup(self: Arc<Self>) {
         let mut backlog = Vec::new();
+        let mut announced = MailboxFaults::default();
         let periodic = async {
-            let mut announced = MailboxFaults::default();
             loop {
                 self.backbone.clock().sleep(self.options.cleanup_interval).await;
                 self.edge.reclaim(self.now());
@@ -174,6 +175,9 @@ impl Shared {
             biased;
             () = self.reached(Phase::Stopped) => {}
             () = periodic => {}
+        }
+        if MailboxFaults::new(&self.status()).gaps != announced.gaps {
+            self.announce_gap().await;
         }
         self.send_notices(&mut backlog).await;
         let undelivered = backlog.len() + self.edge.take_notices().len();
@@ -198,13 +202,14 @@ impl Shared {
         if !self.options.notify_sinks {
             backlog.drain(..).for_each(|_| increment(&counters.loss_notifications_failed));
         }
-        while let Some(notice) = backlog.last() {
-            match self.publish_local(notice.clone()).await {
+        let results = join_all(backlog.iter().map(|it| self.publish_local(it.clone()))).await;
+        for (notice, result) in std::mem::take(backlog).into_iter().zip(results) {
+            match result {
                 Ok(()) => increment(&counters.loss_notifications_sent),
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Disconnected | ErrorKind::TimedOut) =>
                 {
-                    return false;
+                    backlog.push(notice);
                 }
                 Err(error) => {
                     increment(&counters.loss_notifications_failed);
@@ -214,8 +219,7 @@ impl Shared {
                     tracing::debug!(path = %notice.subject(), %error, "loss notice not sent");
                 }
             }
-            backlog.pop();
         }
-        true
+        backlog.is_empty()
     }
 }

@@ -47,7 +47,8 @@ async fn subscribes_only_to_its_own_exact_mailboxes() {
     let filters: Vec<_> =
         gateway.status().subscriptions.iter().map(|s| s.filter.to_string()).collect();
     let mailboxes = ["public.ingress.acme%2Ecom", "mx/in/1/acme.com/00", "public.ingress.acme.com"];
-    assert_eq!(filters, [&mailboxes[..], &["mx/1/acme.com/_reply.*"]].concat());
+    let local = ["mx/1/acme.com/_reply.*", "mx/1/acme.com/_edge.emits.reply"];
+    assert_eq!(filters, [&mailboxes[..], &local].concat());
     assert_eq!(network.backbone.subscriptions(), 3);
     // If a realm name needs no escaping, its raw and escaped mailboxes are the same, and the
     // gateway subscribes only once.
@@ -573,12 +574,12 @@ async fn mailbox_overflow_is_counted_and_reported_to_watches() {
         ..options()
     };
     let local = FaultyTransport::new(network.local.connect());
-    local.block(subject(CHANGED_TOPIC));
+    local.block(subject(COUNT_TOPIC));
     let gateway =
         EdgeGateway::start(config(), network.backbone.connect(), local.connection(), options);
     let gateway = gateway.await.unwrap();
     let peer = network.peer().await;
-    peer.send(event(CHANGED, "1", "1")).await;
+    peer.send(command("1")).await;
     for _ in 0..5 {
         peer.send("{}").await;
     }

@@ -166,7 +166,8 @@ fn async_refusal_or_panic_drops_message_unless_in_shadow_mode() {
 fn unlisted_realms_cannot_use_up_the_limits_of_a_listed_realm() {
     let rules = || {
         let mut rules = EdgeRules::default().async_guard(Mode::Enforce, Reserving(Arc::default()));
-        rules.rate.total = Quota::new(1, 1);
+        rules.rate.total =
+            Some(Quota::per_second(1.try_into().unwrap()).with_burst(1.try_into().unwrap()));
         rules
     };
     let edge = edge(|config| {
@@ -181,7 +182,10 @@ fn unlisted_realms_cannot_use_up_the_limits_of_a_listed_realm() {
     let _waiting = edge.receive(&second, MX, now_at(0));
     assert_eq!(summary(run_guards(&edge, &command("1"))), "dropped by replay");
     let mut rules = rules();
-    rules.rate.listed.insert(realm("shop"), Quota::new(1, 1).unwrap());
+    rules.rate.listed.insert(
+        realm("shop"),
+        Quota::per_second(1.try_into().unwrap()).with_burst(1.try_into().unwrap()),
+    );
     edge.reload(rules).unwrap();
     assert_eq!(summary(run_guards(&edge, &command("1"))), "request");
 }

@@ -30,7 +30,8 @@ fn edge(configure: impl FnOnce(&mut EdgeConfig)) -> Edge {
 /// Returns rules that allow each realm a burst of `burst` messages and one per second.
 fn rate_limited(burst: u32) -> EdgeRules {
     let mut rules = EdgeRules::default();
-    rules.rate.per_realm = Quota::new(burst, 1).unwrap();
+    rules.rate.per_realm =
+        Quota::per_second(1.try_into().unwrap()).with_burst(burst.try_into().unwrap());
     rules
 }
 

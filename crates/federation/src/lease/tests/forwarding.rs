@@ -1,5 +1,8 @@
 //! Event delivery: encoding, ordering, slow sinks and reporting of lost events.
 
+use std::collections::BTreeSet;
+
+use mesh_core::message::Message;
 use mesh_core::permissions::{Permissions, Rules};
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_core::subject::Filter;
@@ -153,9 +156,88 @@ async fn unlisted_realms_share_limits_that_do_not_apply_to_a_listed_realm() {
             fixture.emit(SOURCE, body).await;
         }
         assert_eq!(peer.bodies().await, ["1", "2", "3"]);
-        assert_eq!(backbone.publishing(), forward::UNLISTED_PUBLISHES);
         assert!(facade.status().counts.queue_full >= 33);
     }
+}
+
+#[tokio::test]
+async fn unconfirmed_events_are_limited_for_each_sink_and_for_all_unlisted_ones() {
+    let large = format!("\"{}\"", "x".repeat(400 << 10));
+    // The sinks, the events, and how many messages may be unconfirmed.
+    for (sinks, body, events, unconfirmed) in [
+        (1, "1", 300, 256),
+        (2, "1", 300, 512),
+        (9, "1", 300, 2_048),
+        (1, &*large, 3, 2),
+        (25, &*large, 2, 40),
+    ] {
+        let fixture = Fixture::new();
+        let backbone = FaultyTransport::new(fixture.connect());
+        backbone.delay_results(Duration::from_secs(1));
+        let _facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
+        for name in (0..sinks).map(|n| format!("r{n}")) {
+            subscribe(&fixture, mx(&name), STOCK).await;
+        }
+        for _ in 0..events {
+            fixture.emit(SOURCE, body).await;
+        }
+        assert_eq!(backbone.attempts().len(), unconfirmed, "{sinks} sinks");
+    }
+}
+
+#[tokio::test]
+async fn failed_window_is_resent_in_order_unless_it_was_overtaken() {
+    use ErrorKind::{Disconnected, NoResponders, TooLarge};
+    use NoticeKind::Missed;
+    // The results of the first attempts of the events 0 to 3. The last waits for a connection.
+    for (errors, arrived, missed) in [
+        ([None, Some(Disconnected), Some(Disconnected)], "0123", None),
+        ([Some(NoResponders); 3], "0123", None),
+        ([Some(NoResponders), None, Some(NoResponders)], "123", Some(Missed(1))),
+        ([Some(Disconnected), None, None], "123", Some(Missed(0))),
+        ([Some(Disconnected), Some(TooLarge), Some(Disconnected)], "0123", None),
+        ([Some(TooLarge), Some(Disconnected), Some(Disconnected)], "123", Some(Missed(1))),
+    ] {
+        let fixture = Fixture::new();
+        let backbone = FaultyTransport::new(fixture.connect());
+        backbone.delay_results(Duration::from_secs(1));
+        let _facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
+        let mut shop = fixture.mailbox("shop", Profile::MxEnv1).await;
+        subscribe(&fixture, mx("shop"), STOCK).await;
+        for (number, error) in errors.into_iter().enumerate() {
+            error.map(|kind| backbone.fail(mailbox("shop", Profile::MxEnv1), kind));
+            fixture.emit(SOURCE, &number.to_string()).await;
+            backbone.unblock();
+        }
+        backbone.block(mailbox("shop", Profile::MxEnv1));
+        fixture.emit(SOURCE, "3").await;
+        fixture.advance(1).await;
+        backbone.unblock();
+        fixture.advance(10).await;
+
+        let received = shop.drain().await;
+        assert_eq!(events(&received).concat(), arrived, "{errors:?}");
+        assert_eq!(notices(&received), Vec::from_iter(missed), "{errors:?}");
+        let id = |it: &Message| {
+            serde_json::from_slice::<Value>(it.payload()).unwrap()["msgId"].to_string()
+        };
+        let ids = BTreeSet::from_iter(backbone.attempts().iter().map(id));
+        assert_eq!(ids.len(), 4 + usize::from(missed.is_some()), "a retry has a new ID");
+    }
+}
+
+#[tokio::test]
+async fn absent_sink_is_probed_with_one_event_at_a_time() {
+    let fixture = Fixture::new();
+    let backbone = FaultyTransport::new(fixture.connect());
+    backbone.delay_results(Duration::from_secs(1));
+    let _facade = start_on(&fixture, backbone.connection(), OutboxLimits::default()).await;
+    subscribe(&fixture, mx("gone"), STOCK).await;
+    for _ in 0..100 {
+        fixture.emit(SOURCE, "1").await;
+    }
+    fixture.advance(50).await;
+    assert!((101..=150).contains(&backbone.attempts().len()), "{}", backbone.attempts().len());
 }
 
 #[tokio::test]
@@ -311,7 +393,7 @@ async fn source_buffer_overflow_is_reported() {
     let publisher = fixture.bus.connect(gateway("publisher"), Permissions::allow_all()).unwrap();
     let topic = mesh_core::mx::Topic::internal(&realm("home"), &path(SOURCE)).unwrap();
     for n in 0..50_u32 {
-        let message = mesh_core::message::Message::new(topic.clone(), n.to_string());
+        let message = Message::new(topic.clone(), n.to_string());
         // Publishes without yielding to the facade.
         futures_util::FutureExt::now_or_never(publish(&publisher, message));
     }

@@ -144,6 +144,15 @@ async fn watch_is_told_once_of_a_gap_in_the_mailbox_of_another_replica() {
     other.close(SECOND).await;
     network.clock.advance(10 * SECOND).await;
     assert_eq!(gaps.borrow().count, 1);
+
+    // This replica stops before its next cleanup interval.
+    let other =
+        start(&network, ResolvedClient::new(link.connection()), RealmOptions::default()).await;
+    link.end_subscriptions();
+    network.clock.advance(SECOND).await;
+    other.close(SECOND).await;
+    run_until_idle().await;
+    assert_eq!(gaps.borrow().count, 2);
 }
 
 /// Refuses everything but watched events, in the last stage.

@@ -1,6 +1,7 @@
 mod calls;
 mod leases;
 mod properties;
+mod replicas;
 mod watches;
 
 use std::sync::Arc;

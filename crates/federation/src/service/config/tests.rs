@@ -75,18 +75,32 @@ fn policy_closes_sessions_and_exempts_only_active_watches() {
     use mesh_core::mx::MsgType::{Cmd, Evt};
     let deny = "policy.default_access = 'deny'";
     let register = "sessions.accepts.register";
+    let subscribe = "_federation.accepts.subscribe";
     for (extra, kind, path, watched, allowed) in [
         ("", Cmd, register, false, false),
         ("policy.open_sessions = true", Cmd, register, false, true),
         (&format!("policy.open_sessions = true\n{deny}"), Cmd, register, false, false),
         ("peers.shop.allow = ['sessions']", Cmd, register, false, true),
+        ("peers.shop.allow = ['stock']", Cmd, subscribe, false, true),
+        ("peers.shop.allow = ['stock']", Evt, subscribe, false, false),
+        ("peers.shop.allow = ['stock']", Cmd, "_federation.accepts.other", false, false),
+        ("peers.shop.allow = ['stock']", Cmd, "billing.emits.paid", false, false),
+        ("peers.shop.allow = []", Cmd, subscribe, false, false),
+        (
+            "peers.shop.allow = ['stock']\npolicy.deny = ['_federation']",
+            Cmd,
+            subscribe,
+            false,
+            false,
+        ),
+        (deny, Cmd, subscribe, false, false),
         (deny, Evt, "watch.dog.emits.alarm", false, false),
         (deny, Evt, "watch.1.emits.event", true, true),
     ] {
         let mut inbound = Inbound::new(kind);
         (inbound.from_realm, inbound.to_path, inbound.watched) =
             (Some("shop"), Some(path), watched);
-        let policy = parse(extra).unwrap().file.rules(&[]).message_policy().unwrap();
+        let policy = parse(extra).unwrap().file.rules(None).message_policy().unwrap();
         let decision = policy.decide(&inbound);
         assert_eq!(decision == PolicyDecision::Allow, allowed, "{extra} {path}");
     }

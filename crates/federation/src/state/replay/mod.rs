@@ -32,7 +32,8 @@ const MAX_ORPHANS: usize = 4096;
 
 /// The maximum number of messages from unlisted realms that are checked at a time, so that a listed
 /// realm's write does not queue behind a flood. Removals need no limit: each follows one check.
-const UNLISTED_CHECKS: usize = 16;
+/// This allows 1,280 messages a second if the store is 50 ms away.
+const UNLISTED_CHECKS: usize = 64;
 
 /// Options for a [`SharedReplayGuard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -281,6 +282,10 @@ impl AsyncGuard for SharedReplayGuard {
                 self.add_orphan(key);
             }
         }
+    }
+
+    fn replay_store(&self) -> Option<&Arc<dyn KeyValue>> {
+        Some(&self.store)
     }
 
     fn reclaim(&self, now: Now) -> usize {

@@ -148,7 +148,7 @@ async fn hanging_store_times_out() {
 #[tokio::test]
 async fn only_unlisted_realms_wait_for_their_turn() {
     let fixture = Fixture::new();
-    let _flood = fixture.gateways[0].unlisted_checks.try_acquire_many(16).unwrap();
+    let _flood = fixture.gateways[0].unlisted_checks.try_acquire_many(64).unwrap();
     fixture.expect_pass(0, "peer", "1").await;
     let advance = fixture.clock.advance(Duration::from_secs(2));
     let (rejection, ()) = tokio::join!(biased; fixture.expect_rejection(0, "shop", "1"), advance);

@@ -595,6 +595,13 @@ impl fmt::Display for StatusOutput {
                 writeln!(f, "    last error: {}", Printable(error))?;
             }
         }
+        if status.replica_conflict {
+            writeln!(
+                f,
+                "  {ERROR}conflict{ERROR:#} with another gateway of this realm: stop one, or give \
+                 both the same `state`"
+            )?;
+        }
         Ok(())
     }
 }

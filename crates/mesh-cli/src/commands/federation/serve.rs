@@ -137,14 +137,13 @@ async fn serve(
     shell.print(&listening)?;
     let mut previous = (true, true);
     let exit = loop {
-        let current @ (subscribed, state_connected) =
-            (service.is_healthy(), storage.is_connected());
+        let current @ (healthy, state_connected) = (service.is_healthy(), storage.is_connected());
         match std::mem::replace(&mut previous, current) {
             unchanged if unchanged == current => {}
-            _ if subscribed && state_connected => tracing::info!("the gateway is ready again"),
-            _ => tracing::warn!(subscribed, state_connected, "the gateway is not ready"),
+            _ if healthy && state_connected => tracing::info!("the gateway is ready again"),
+            _ => tracing::warn!(healthy, state_connected, "the gateway is not ready"),
         }
-        endpoints.set_ready(subscribed && state_connected);
+        endpoints.set_ready(healthy && state_connected);
         let forced = match tokio::time::timeout(POLL_INTERVAL, signals.next()).await {
             Ok(SignalEvent::Shutdown(exit)) => break exit,
             Ok(SignalEvent::HangUp) => true,

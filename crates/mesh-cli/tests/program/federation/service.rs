@@ -83,7 +83,7 @@ async fn readiness_follows_a_state_store_on_an_ordinary_server() {
     server.start().await.unwrap();
     wait_for_response(port.address(), "/readyz", " 200 OK");
     let log = gateway.log_until("the gateway is ready again");
-    assert!(log.contains("not ready subscribed=true state_connected=false"), "{log}");
+    assert!(log.contains("not ready healthy=true state_connected=false"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,7 @@ use crate::mx::{EdgeCode, MsgType};
 fn config() -> GuardConfig {
     let mut guard_config = GuardConfig::new(realm("acme.com"), SECRET);
     guard_config.policy = Some(Arc::new(PrefixDeny::new(["admin"])));
-    guard_config.rate.per_realm = Quota::new(2, 1).unwrap();
+    guard_config.rate.per_realm = Quota::per_second(1.try_into().unwrap());
     guard_config
 }
 
@@ -86,7 +86,8 @@ fn retry_after_nack_is_not_duplicate() {
 fn shadow_rejection_keeps_replay_entry() {
     let mut guard_config = config();
     guard_config.shadow = vec![Stage::Rate];
-    guard_config.rate.per_realm = Quota::new(1, 1).unwrap();
+    guard_config.rate.per_realm =
+        Quota::per_second(1.try_into().unwrap()).with_burst(1.try_into().unwrap());
     let chain = GuardChain::standard(guard_config).build();
     assert_eq!(outcome(&chain, &command("a", "m-1"), time_at(0)), "pass");
     assert_eq!(outcome(&chain, &command("a", "m-2"), time_at(0)), "pass");

@@ -1,18 +1,14 @@
 use super::*;
 
 fn limits(per_realm: (u32, u32), total: Option<(u32, u32)>) -> RateLimits {
-    let quota = |(burst, per_second)| Quota::new(burst, per_second).unwrap();
+    let quota = |(burst, per_second): (u32, u32)| {
+        Quota::per_second(per_second.try_into().unwrap()).with_burst(burst.try_into().unwrap())
+    };
     RateLimits { per_realm: quota(per_realm), total: total.map(quota), ..RateLimits::default() }
 }
 
 fn count_passed(guard: &RateLimitGuard, from: &str, attempts: usize, now: Now) -> usize {
     (0..attempts).filter(|_| guard.check(&command(from, "m"), now) == GuardResult::Pass).count()
-}
-
-#[test]
-fn zero_quota_is_rejected() {
-    assert_eq!(Quota::new(0, 1), None);
-    assert_eq!(Quota::new(1, 0), None);
 }
 
 #[test]
@@ -57,7 +53,10 @@ fn rejection_has_code_and_retry_delay() {
 #[test]
 fn listed_quota_is_outside_the_shared_bucket() {
     let mut limits = limits((1, 1), Some((1, 1)));
-    limits.listed.insert(realm("partner.org"), Quota::new(7, 1).unwrap());
+    limits.listed.insert(
+        realm("partner.org"),
+        Quota::per_second(1.try_into().unwrap()).with_burst(7.try_into().unwrap()),
+    );
     let guard = RateLimitGuard::new(&limits, SECRET);
     assert_eq!(count_passed(&guard, "partner.org", 3, time_at(0)), 3);
     assert_eq!(count_passed(&guard, "other.org", 9, time_at(0)), 1);
@@ -79,7 +78,10 @@ fn flooding_realm_cannot_exhaust_global_limit() {
 fn full_table_rejects_new_realms_without_eviction() {
     let mut limits = limits((2, 1), None);
     limits.max_realms = 100;
-    limits.listed.insert(realm("partner.org"), Quota::new(1, 1).unwrap());
+    limits.listed.insert(
+        realm("partner.org"),
+        Quota::per_second(1.try_into().unwrap()).with_burst(1.try_into().unwrap()),
+    );
     let guard = RateLimitGuard::new(&limits, SECRET);
     assert_eq!(count_passed(&guard, "victim", 9, time_at(0)), 2);
     let names: Vec<String> = (0..5_000).map(|n| format!("invented-{n}")).collect();

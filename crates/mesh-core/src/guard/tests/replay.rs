@@ -242,14 +242,17 @@ fn capacity_rejections(limits: ReplayLimits, rates: &RateLimits) -> u64 {
 #[test]
 fn realm_within_rate_limit_never_fills_table() {
     let mut rates = RateLimits::default();
-    rates.listed.insert("busy.example".parse().unwrap(), Quota::new(100, 200).unwrap());
+    rates.listed.insert(
+        "busy.example".parse().unwrap(),
+        Quota::per_second(200.try_into().unwrap()).with_burst(100.try_into().unwrap()),
+    );
     assert!(capacity_rejections(ReplayLimits::default(), &rates) > 0);
     assert_eq!(capacity_rejections(ReplayLimits::default().sized_for(&rates), &rates), 0);
 }
 
 #[test]
 fn sizing_for_rates_is_capped_and_never_shrinks() {
-    let per_realm = Quota::new(u32::MAX, u32::MAX).unwrap();
+    let per_realm = Quota::per_second(u32::MAX.try_into().unwrap());
     let rates = RateLimits { per_realm, ..RateLimits::default() };
     let sized = ReplayLimits::default().sized_for(&rates);
     assert_eq!((sized.per_realm, sized.pool), (500 * 300 + 1_000, 163_840));
@@ -263,7 +266,9 @@ fn sizing_for_rates_is_capped_and_never_shrinks() {
 fn newly_listed_realm_keeps_its_entries_and_leaves_the_pool() {
     let guard = ReplayGuard::new(ReplayLimits { pool: 1, ..ReplayLimits::default() }, SECRET);
     assert!(passes(&guard, &command("a", "1"), time_at(0)));
-    let listed = [(realm("a"), Quota::new(1, 1).unwrap())].into();
+    let listed =
+        [(realm("a"), Quota::per_second(1.try_into().unwrap()).with_burst(1.try_into().unwrap()))]
+            .into();
     guard.grow_for(&RateLimits { listed, total: None, ..RateLimits::default() });
     let messages = [("b", "1"), ("c", "1"), ("a", "2"), ("a", "1")];
     let passed = messages.map(|(from, id)| passes(&guard, &command(from, id), time_at(7)));
@@ -275,7 +280,8 @@ fn newly_listed_realm_keeps_its_entries_and_leaves_the_pool() {
 fn concurrent_duplicates_pass_exactly_once() {
     const IDS: usize = 2_000;
     let mut config = GuardConfig::new(realm("acme.com"), SECRET);
-    config.rate.per_realm = Quota::new(u32::MAX, 1).unwrap();
+    config.rate.per_realm =
+        Quota::per_second(1.try_into().unwrap()).with_burst(u32::MAX.try_into().unwrap());
     config.rate.total = None;
     let chain = GuardChain::standard(config).build();
     let passed: Vec<AtomicUsize> = (0..IDS).map(|_| AtomicUsize::new(0)).collect();
