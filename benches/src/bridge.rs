@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use crate::Result;
 use crate::load::{IN_FLIGHT, TIMEOUT};
 use crate::project::mesh_binary;
-use crate::table::{median, sorted};
+use crate::table::compare;
 
 const ROUNDS: usize = 5;
 const BACKLOG: u64 = 20_000;
@@ -64,12 +64,7 @@ pub(crate) async fn run() -> Result {
                     sample(Forwarder::HandWritten).await?,
                 ]);
             }
-            let [bridge, own] = [0, 1].map(|it| median(&sorted(rounds.iter().map(|all| all[it]))));
-            let ratios = sorted(rounds.iter().map(|[bridge, own]| bridge / own));
-            let (ratio, low, high) = (median(&ratios), ratios[0], ratios[ROUNDS - 1]);
-            println!(
-                "| {name} | {distance} | {bridge:.0} | {own:.0} | {ratio:.2} ({low:.2}–{high:.2}) |"
-            );
+            println!("| {name} | {distance} | {} |", compare(&rounds));
         }
     }
     Ok(())

@@ -9,10 +9,12 @@ mod capacity;
 mod clients;
 mod endurance;
 mod flow;
+mod gateways;
 mod hosts;
 mod load;
 mod plot;
 mod project;
+mod protocol;
 mod table;
 mod usage;
 
@@ -54,6 +56,8 @@ enum Command {
         #[arg(long, value_enum, default_values_t = [Bus::Default, Bus::SyncInterval, Bus::Cluster])]
         bus: Vec<Bus>,
     },
+    /// Compare the parsers, codecs and guards of `mesh-core` with `url`, serde and governor.
+    Core,
     /// Check a mesh of three languages through a cutover, deployments and kills.
     Endurance {
         /// The least number of events. The default takes about 25 minutes.
@@ -70,6 +74,8 @@ enum Command {
     /// Run a Rust module for `endurance`.
     #[command(hide = true)]
     EnduranceModule,
+    /// Compare calls and watches through two gateways with a minimal forwarder.
+    Gateways,
     /// Measure a rollout and the controller's memory.
     Hosts {
         #[arg(default_value_t = 1000)]
@@ -99,10 +105,12 @@ fn run(Arguments { filters, rounds, plot, command }: Arguments) -> Result {
         None => runtime.block_on(table::run(&filters, rounds, plot.as_deref())),
         Some(Command::Bridge) => runtime.block_on(bridge::run()),
         Some(Command::Capacity { modules, bus }) => runtime.block_on(capacity::run(&bus, &modules)),
+        Some(Command::Core) => protocol::run(),
         Some(Command::Endurance { events, interval_ms, plot }) => {
             endurance::run(&runtime, events, interval_ms, plot.as_deref())
         }
         Some(Command::EnduranceModule) => runtime.block_on(endurance::run_module()),
+        Some(Command::Gateways) => runtime.block_on(gateways::run()),
         Some(Command::Hosts { count }) => hosts::run(&runtime, count),
         Some(Command::Flow) => runtime.block_on(flow::run()),
         Some(Command::Consume { project }) => runtime.block_on(flow::consume(&project)),

@@ -195,6 +195,14 @@ pub(crate) fn median(sorted: &[f64]) -> f64 {
     sorted[sorted.len() / 2]
 }
 
+/// Formats rounds of two figures as three cells: their medians, and their ratio with its range.
+pub(crate) fn compare(rounds: &[[f64; 2]]) -> String {
+    let [own, other] = [0, 1].map(|it| median(&sorted(rounds.iter().map(|round| round[it]))));
+    let ratios = sorted(rounds.iter().map(|[own, other]| own / other));
+    let (ratio, low, high) = (median(&ratios), ratios[0], ratios[ratios.len() - 1]);
+    format!("{own:.0} | {other:.0} | {ratio:.2} ({low:.2}–{high:.2})")
+}
+
 fn print_row(group: &str, client: &str, samples: &[Sample], reference: Option<&[Sample]>) {
     let column = |field: fn(&Sample) -> f64| median(&sorted(samples.iter().map(field)));
     let ratio = reference.map(|reference| {
