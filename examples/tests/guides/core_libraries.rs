@@ -207,14 +207,11 @@ async fn start_replica(url: &str) -> Result<RealmClient, Box<dyn Error>> {
     use mesh_sdk::nats::{BucketSettings, NatsKv, NatsOptions};
 
     let server = NatsKv::connect(url, NatsOptions::default()).await?;
-    let bucket = async |name: &str| -> Result<_, Box<dyn Error>> {
-        let name = BucketName::new(name)?;
-        Ok(Arc::new(server.bucket_or_create(&name, BucketSettings::default()).await?))
-    };
+    let bucket = async |name| server.bucket_or_create(&name, BucketSettings::default()).await;
     let state = Stores {
-        leases: bucket("leases").await?,
-        sessions: bucket("sessions").await?,
-        replay: bucket("replay").await?,
+        leases: Arc::new(bucket(BucketName::new("leases")?).await?),
+        sessions: Arc::new(bucket(BucketName::new("sessions")?).await?),
+        replay: Arc::new(bucket(BucketName::new("replay")?).await?),
     };
     let options = RealmOptions { state: Some(state), ..RealmOptions::default() };
     let shop = RealmClient::start(config, outbound, local, options).await?;
@@ -222,8 +219,9 @@ async fn start_replica(url: &str) -> Result<RealmClient, Box<dyn Error>> {
 }
 
 pub(crate) async fn start_replicas_at(url: &str) -> Result<(), Box<dyn Error>> {
-    let replicas = [start_replica(url).await?, start_replica(url).await?];
+    let first = start_replica(url).await?;
+    let second = start_replica(url).await?;
     let is_forwarding = |it: &RealmClient| it.lease_status().is_some_and(|it| it.forwarding);
-    assert_eq!(replicas.each_ref().map(is_forwarding), [true, false]);
+    assert_eq!([&first, &second].map(is_forwarding), [true, false]);
     Ok(())
 }
