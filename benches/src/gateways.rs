@@ -29,8 +29,9 @@ use crate::table::compare;
 const ROUNDS: usize = 3;
 const WARM_UP: Duration = Duration::from_secs(1);
 const SAMPLE_DURATION: Duration = Duration::from_secs(2);
-/// The events that are emitted and not yet received. They fit in a gateway's default queues.
-const EVENTS_IN_FLIGHT: usize = 1000;
+/// The events that are emitted and not yet received. A gateway queues 1,024, but that includes events
+/// that have arrived and are not yet confirmed.
+const EVENTS_IN_FLIGHT: usize = 512;
 const SOURCE: &str = "mx/1/shop/stock.emits.sold";
 
 /// The connections of one sample. Each pair is that of `acme` and that of `shop`.

@@ -95,6 +95,7 @@ fn guards(realm: &RealmName, inbound: Inbound<'_>) -> Result<[f64; 2]> {
     let burst = u32::try_from(OPERATIONS)?.try_into()?;
     let mut config = GuardConfig::new(realm.clone(), HashSecret::new([7; 16]));
     config.rate.listed.insert("acme.example".parse()?, Quota::per_second(burst));
+    config.replay = config.replay.sized_for(&config.rate);
     let chain = GuardChain::standard(config).build();
     let start = Instant::now();
     let ours = time(|number| {
