@@ -66,8 +66,8 @@ use crate::pending::{Key, Kind, Outcome, Pending, Registration, SentReply};
 use crate::relay::outgoing::REJECTIONS;
 use crate::server_error::{Denial, ServerError};
 
-/// Maximum number of confirmed publishes that wait for a barrier. Each can wait for two round trips,
-/// so this allows 40,000 a second at 50 ms.
+/// Maximum number of confirmed publishes, and of requests to new subjects, that await a barrier. Each
+/// can wait for two round trips, so this allows 40,000 a second at 50 ms.
 const MAX_CONFIRMING: usize = 4096;
 /// Maximum number of other operations that wait for a barrier.
 const MAX_AWAITING_BARRIER: usize = 100;
@@ -364,7 +364,8 @@ impl Session {
         let sending = async {
             // A request to a new subject does not wait for its barrier. The permit only bounds the
             // number of denials in flight.
-            let permit = if allowed { None } else { Some(self.barrier_permit(operation).await?) };
+            let permit =
+                if allowed { None } else { Some(acquire(&self.confirm_permits, operation).await?) };
             let outcome = self.register_and_enqueue(operation, key, message).await?;
             if let Some(permit) = permit {
                 self.pending.request_barrier(None, permit);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use mesh_conformance::adapter::kv::{self, StoreHarness, StoreHook, TestStore};
 use mesh_conformance::adapter::suite::{Outcome, StartError};
 use mesh_core::credential::Login;
@@ -271,6 +272,24 @@ fn write(bucket: &NatsBucket, value: &'static str, expected: Precondition) -> Wr
 }
 
 type WriteTask = tokio::task::JoinHandle<Result<WriteOutcome, StoreError>>;
+
+/// A gateway writes a new key for each message, so this limits its rate with a distant store.
+#[tokio::test]
+async fn whole_append_window_of_new_keys_is_written_within_one_round_trip() {
+    let fixture = Proxied::open().await;
+    fixture.block_responses();
+    let window = NatsOptions::default().append_window.get();
+    let names = Vec::from_iter((1..=window).map(|number| number.to_string()));
+    let write = async |name: &String| {
+        fixture.proxied.write(&key(name), "1".into(), HOUR, Precondition::Absent).await
+    };
+    let resume = async {
+        fixture.wait_for(&window.to_string(), Some("1")).await;
+        fixture.proxy.resume();
+    };
+    let (written, ()) = tokio::join!(try_join_all(names.iter().map(write)), resume);
+    assert!(written.unwrap().iter().all(|outcome| matches!(outcome, WriteOutcome::Done(_))));
+}
 
 #[tokio::test]
 async fn retried_write_does_not_conflict_with_itself() {
