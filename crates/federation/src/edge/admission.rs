@@ -1,6 +1,6 @@
 //! Takes a message through the guards, and then routes or rejects it.
 
-use mesh_core::guard::{Now, Outcome, Refusal};
+use mesh_core::guard::{Guard as _, Now, Outcome, Refusal};
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
@@ -136,6 +136,10 @@ impl Edge {
     ) -> Result<Route<'a>, Outcome> {
         if event.to.path.plane() != Plane::Emits {
             return Err(self.unroutable(incoming, Refusal::silent("event sent to a command path")));
+        }
+        if self.losses.is_abandoned(event) {
+            let refusal = Refusal::silent("event already reported as missed");
+            return Err(Outcome::from_refusal(ROUTE, refusal, incoming.inbound().kind));
         }
         let subject = self.local_subject(incoming, event)?;
         // Components trust `_mx`, so another realm must not supply it.
@@ -306,7 +310,8 @@ impl Edge {
         now: Now,
     ) {
         let at_least = match context.guards.cause(guard) {
-            DropCause::RateLimited => 1,
+            // A resent event is counted once.
+            DropCause::RateLimited => u64::from(!self.losses.is_abandoned(event)),
             DropCause::PossibleDuplicate => 0,
             // Only a watch has asked for such an event. It was never valid for another sink.
             DropCause::Invalid | DropCause::Denied => {
@@ -314,6 +319,10 @@ impl Edge {
                 return;
             }
         };
+        // The first copy of a local duplicate may still await a guard.
+        if guard != context.guards.replay.name() {
+            self.losses.abandon(event);
+        }
         if self.report_to_watch(event, at_least) {
             return;
         }

@@ -271,6 +271,7 @@ impl Edge {
         increment(&self.counters.events_failed);
         let undelivered = is_undelivered(error);
         if let Some(envelope) = event.context.incoming.envelope() {
+            self.losses.abandon(envelope);
             // An event that may have been delivered is a gap, but not a certain loss.
             let at_least = u64::from(undelivered);
             let is_reported =

@@ -43,7 +43,7 @@ pub(super) struct GuardSet {
     causes: HashMap<&'static str, DropCause>,
     realm: RealmName,
     secret: HashSecret,
-    replay: Arc<ReplayGuard>,
+    pub(super) replay: Arc<ReplayGuard>,
     rate: Arc<RateLimitGuard>,
     rate_limits: RateLimits,
     /// The accumulated counters of the guard sets that reloads have replaced.

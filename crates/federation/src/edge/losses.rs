@@ -1,6 +1,10 @@
 //! Counts of events that the gateway lost, kept until their sinks are notified.
+//!
+//! The IDs of lost watched events are kept too. A source whose connection fails resends its
+//! unconfirmed events, and a lost one among them would arrive after the later ones.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher as _, RandomState};
 
 use mesh_core::message::Message;
 use mesh_core::mx::{Envelope, MxPath, Plane, Topic};
@@ -9,10 +13,13 @@ use parking_lot::Mutex;
 
 use crate::lease::{LeaseId, Notice, NoticeKind, notice_path};
 use crate::limiter::{ListedRealms, Permit, RealmLimiter};
+use crate::remote::is_watch_path;
 
 /// Senders choose the paths, so the number of entries must be bounded.
 const MAX_ENTRIES: usize = 1_024;
 const MAX_ENTRIES_PER_REALM: usize = 256;
+/// At least this many of the latest IDs are kept. A source resends at most one window of events.
+const MIN_ABANDONED: usize = 16 * crate::outbox::WINDOW;
 
 type SourceAndSink = (MxPath<'static>, MxPath<'static>);
 
@@ -20,12 +27,40 @@ type SourceAndSink = (MxPath<'static>, MxPath<'static>);
 pub(super) struct Losses {
     entries: Mutex<HashMap<SourceAndSink, (u64, Permit)>>,
     limiter: RealmLimiter,
+    /// The current and the previous generation of hashed IDs.
+    abandoned: Mutex<[HashSet<u64>; 2]>,
+    hasher: RandomState,
 }
 
 impl Losses {
     pub(super) fn new(listed: &ListedRealms) -> Self {
         let limiter = RealmLimiter::new(MAX_ENTRIES, MAX_ENTRIES_PER_REALM).with_listed(listed);
-        Self { entries: Mutex::default(), limiter }
+        Self {
+            entries: Mutex::default(),
+            limiter,
+            abandoned: Mutex::default(),
+            hasher: RandomState::new(),
+        }
+    }
+
+    /// Remembers that `event` must not be delivered later, if it belongs to a watch.
+    pub(super) fn abandon(&self, event: &Envelope<'_>) {
+        let Some(id) = self.watched_id(event) else { return };
+        let [current, previous] = &mut *self.abandoned.lock();
+        if current.len() >= MIN_ABANDONED {
+            *previous = std::mem::take(current);
+        }
+        current.insert(id);
+    }
+
+    pub(super) fn is_abandoned(&self, event: &Envelope<'_>) -> bool {
+        let contains = |id| self.abandoned.lock().iter().any(|ids| ids.contains(&id));
+        self.watched_id(event).is_some_and(contains)
+    }
+
+    fn watched_id(&self, event: &Envelope<'_>) -> Option<u64> {
+        let id = event.msg_id.as_ref().filter(|_| is_watch_path(&event.to.path))?;
+        Some(self.hasher.hash_one((event.to.path.as_str(), id)))
     }
 
     /// Adds `at_least` to the count for the event's source and sink. Returns `false` if the event

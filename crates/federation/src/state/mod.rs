@@ -4,11 +4,12 @@
 //! | Store | Scope | Entries are expired by |
 //! |---|---|---|
 //! | `mesh_sdk::store::Store::key_value` | one gateway, across crashes and restarts | the process |
-//! | `mesh_transport_nats::NatsKv` | several gateways of one realm | the server |
+//! | `mesh_transport_nats::NatsKv` | several gateways | the server |
 
 #[cfg(test)]
 mod memory;
 mod replay;
+mod scoped;
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,9 +20,11 @@ use mesh_core::store::{Change, Changes, KeyValue, StoreError, StoreErrorKind, St
 #[cfg(test)]
 pub(crate) use memory::{MemoryKv, MemoryKvLimits};
 pub use replay::{OnStoreError, SharedReplayGuard, SharedReplayOptions};
+pub(crate) use scoped::scoped;
 
-/// The stores that hold a gateway's state. The replicas of a realm must all use the same ones, and no
-/// other realm may use them.
+/// The stores that hold a gateway's state. The replicas of a realm must all use the same ones.
+///
+/// Each realm has its own keys, so realms that trust each other can use the same stores.
 #[derive(Clone)]
 pub struct Stores {
     /// Leases that other realms hold on this realm's events.

@@ -189,6 +189,21 @@ fn loss_notices_are_limited_per_realm() {
 }
 
 #[test]
+fn event_that_a_watch_has_missed_does_not_arrive_after_later_ones() {
+    let watch = format!("watch.{:032x}.emits.event", 1);
+    for (sink, resent) in [(&*watch, "dropped by route"), ("window.emits.stock", "event")] {
+        let edge = edge(|config| config.rules = rate_limited(1));
+        let receive = |id, time| summary(edge.receive(&event(sink, id, "1"), MX, now_at(time)));
+        assert_eq!([receive("1", 0), receive("2", 0)], ["event", "dropped by rate"]);
+        let third = event(sink, "3", "1");
+        let Action::ForwardEvent(third) = edge.receive(&third, MX, now_at(2000)) else { panic!() };
+        drop(edge.event_failed(third, ErrorKind::Denied));
+        assert_eq!(receive("4", 4000), "event");
+        assert_eq!([receive("2", 6000), receive("3", 8000)], [resent; 2]);
+    }
+}
+
+#[test]
 fn denied_sinks_and_events_without_source_get_no_loss_notice() {
     let edge = edge(|config| config.rules = rate_limited(1).policy(PrefixDeny::new(["window"])));
     assert_eq!(receive(&edge, command("1")), "request");
