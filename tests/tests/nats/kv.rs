@@ -279,16 +279,19 @@ async fn whole_append_window_of_new_keys_is_written_within_one_round_trip() {
     let fixture = Proxied::open().await;
     fixture.block_responses();
     let window = NatsOptions::default().append_window.get();
-    let names = Vec::from_iter((1..=window).map(|number| number.to_string()));
+    let names = Vec::from_iter((0..window).map(|number| number.to_string()));
     let write = async |name: &String| {
         fixture.proxied.write(&key(name), "1".into(), HOUR, Precondition::Absent).await
     };
     let resume = async {
-        fixture.wait_for(&window.to_string(), Some("1")).await;
+        for name in &names {
+            fixture.wait_for(name, Some("1")).await;
+        }
         fixture.proxy.resume();
     };
     let (written, ()) = tokio::join!(try_join_all(names.iter().map(write)), resume);
     assert!(written.unwrap().iter().all(|outcome| matches!(outcome, WriteOutcome::Done(_))));
+    assert_eq!(fixture.proxy.connections(), 1, "some writes waited until the connection failed");
 }
 
 #[tokio::test]
