@@ -209,9 +209,9 @@ async fn start_replica(url: &str) -> Result<RealmClient, Box<dyn Error>> {
     let server = NatsKv::connect(url, NatsOptions::default()).await?;
     let bucket = async |name| server.bucket_or_create(&name, BucketSettings::default()).await;
     let state = Stores {
-        leases: Arc::new(bucket(BucketName::new("leases")?).await?),
-        sessions: Arc::new(bucket(BucketName::new("sessions")?).await?),
-        replay: Arc::new(bucket(BucketName::new("replay")?).await?),
+        leases: Arc::new(bucket(BucketName::new("shop-leases")?).await?),
+        sessions: Arc::new(bucket(BucketName::new("shop-sessions")?).await?),
+        replay: Arc::new(bucket(BucketName::new("shop-replay")?).await?),
     };
     let options = RealmOptions { state: Some(state), ..RealmOptions::default() };
     let shop = RealmClient::start(config, outbound, local, options).await?;

@@ -21,7 +21,6 @@ use super::store::{FailoverOptions, LeaseStore};
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::Task;
 use crate::outbox::Outbox;
-use crate::state::scoped;
 use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign};
 
 /// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
@@ -301,7 +300,7 @@ fn new_service(
         None => "local".to_owned(),
     };
     let store = store.map(|store| LeaseStore {
-        store: scoped(store, host.realm()),
+        store,
         clock: Arc::clone(host.local().clock()),
         counts: Arc::clone(&counts),
         options: failover,

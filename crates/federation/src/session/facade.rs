@@ -20,7 +20,6 @@ use super::directory::{SessionDirectory, SessionError};
 use super::table::{Session, SessionLimits, SessionRefusal};
 use crate::event::{Event, EventError};
 use crate::lease::{FederationError, bad_request};
-use crate::state::scoped;
 use crate::{
     Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Registration, Remote, Reply,
     Sign,
@@ -177,7 +176,6 @@ impl SessionsFacade {
         options: SessionOptions,
     ) -> Result<Self, FederationError> {
         let SessionOptions { limits, store, policy, signer, listed, random } = options;
-        let store = store.map(|store| scoped(store, host.realm()));
         let clock = Arc::clone(host.local().clock());
         let directory =
             Arc::new(SessionDirectory::open(clock, limits, store).await?.with_listed(listed));

@@ -142,11 +142,8 @@ async fn push_reports_the_outcome_for_each_tab() {
 async fn restored_sessions_and_commands_follow_the_current_policy() {
     let fixture = Fixture::new();
     let store = fixture.store();
-    let options = SessionOptions { store: Some(Arc::new(store.clone())), ..Default::default() };
-    let previous =
-        SessionsFacade::start(&fixture.host("g0"), fixture.connect(), options).await.unwrap();
-    previous.directory().register("ada", &realm("laptop"), Profile::MxEnv1).await.unwrap();
-    drop(previous);
+    let previous = directory(&fixture, Some(&store)).await;
+    previous.register("ada", &realm("laptop"), Profile::MxEnv1).await.unwrap();
     let config = EdgeConfig::new(realm("home"));
     let options = SessionOptions {
         store: Some(Arc::new(store)),

@@ -4,12 +4,11 @@
 //! | Store | Scope | Entries are expired by |
 //! |---|---|---|
 //! | `mesh_sdk::store::Store::key_value` | one gateway, across crashes and restarts | the process |
-//! | `mesh_transport_nats::NatsKv` | several gateways | the server |
+//! | `mesh_transport_nats::NatsKv` | several gateways of one realm | the server |
 
 #[cfg(test)]
 mod memory;
 mod replay;
-mod scoped;
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,11 +19,9 @@ use mesh_core::store::{Change, Changes, KeyValue, StoreError, StoreErrorKind, St
 #[cfg(test)]
 pub(crate) use memory::{MemoryKv, MemoryKvLimits};
 pub use replay::{OnStoreError, SharedReplayGuard, SharedReplayOptions};
-pub(crate) use scoped::scoped;
 
-/// The stores that hold a gateway's state. The replicas of a realm must all use the same ones.
-///
-/// Each realm has its own keys, so realms that trust each other can use the same stores.
+/// The stores that hold a gateway's state. The replicas of a realm must all use the same ones, and no
+/// other realm may use them.
 #[derive(Clone)]
 pub struct Stores {
     /// Leases that other realms hold on this realm's events.

@@ -157,11 +157,10 @@ async fn invalid_records_are_counted_and_skipped() {
         ),
         ("invalid-id".to_owned(), "{}".to_owned()),
     ];
-    let own = crate::state::scoped(Arc::new(store.clone()), &realm("home"));
     for (id, value) in entries {
         let key = StoreKey::new(format!("lease.{id}")).unwrap();
         let day = Duration::from_secs(86_400);
-        let written = own.write(&key, value.into(), day, Precondition::Any).await.unwrap();
+        let written = store.write(&key, value.into(), day, Precondition::Any).await.unwrap();
         assert!(matches!(written, WriteOutcome::Done(_)));
     }
     let facade = start_gateway(&fixture, "g1", &store).await;

@@ -51,26 +51,6 @@ async fn one_setting_shares_leases_sessions_and_replay_entries() {
 }
 
 #[tokio::test]
-async fn realms_that_share_stores_keep_their_state_apart() {
-    let network = Network::with_wildcards(true, true);
-    let state = stores(&network);
-    let first = replica(&network, state.clone()).await;
-    let sessions = Some(SessionOptions::default());
-    let options = RealmOptions { state, sessions, ..RealmOptions::default() };
-    let outbound = ResolvedClient::new(network.backbone.connect());
-    let config = EdgeConfig::new(realm("bank"));
-    let bank =
-        RealmClient::start(config, outbound, network.local.connect(), options).await.unwrap();
-
-    let directory = first.sessions().unwrap().directory();
-    directory.register("ada", &realm("shop"), Profile::MxEnv1).await.unwrap();
-    run_until_idle().await;
-    let sessions = |it: &RealmClient| it.sessions().unwrap().directory().lookup("ada").len();
-    assert_eq!([&first, &bank].map(sessions), [1, 0]);
-    assert_eq!([&first, &bank].map(|it| it.lease_status().unwrap().forwarding), [true; 2]);
-}
-
-#[tokio::test]
 async fn replicas_with_different_state_are_unhealthy_until_one_stops() {
     for (first, second) in [(0, 0), (0, 1), (1, 0), (1, 2), (1, 1)] {
         let network = Network::with_wildcards(true, true);

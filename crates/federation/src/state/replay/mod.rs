@@ -121,8 +121,8 @@ struct Counts {
 }
 
 impl SharedReplayGuard {
-    /// Creates a guard for a gateway of `realm`. `random` provides the ID by which the gateway
-    /// recognises its own entries.
+    /// Creates a guard for a gateway of `realm`. The `store` must not be shared with other realms.
+    /// `random` provides the ID by which the gateway recognises its own entries.
     #[must_use]
     pub fn new(
         store: Arc<dyn KeyValue>,
