@@ -25,7 +25,7 @@ use futures_util::future::{FusedFuture as _, join};
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::message::Delivery;
 use lapin::options::QueueDeclareOptions;
-use lapin::types::{AMQPValue, FieldTable};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
 use lapin::{Channel, Consumer};
 use mesh_core::port::{ErrorKind, Operation};
 use mesh_core::text::Printable;
@@ -46,6 +46,8 @@ use crate::status::{CHECK_INTERVAL, Obstacle, Peer, Status, Wait};
 const PREFETCH: u16 = 16;
 /// How long a detaching route keeps its prefetched messages from the next consumer.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much of that it waits for the deliveries that its last acknowledgements have caused.
+const REFILL_TIMEOUT: Duration = Duration::from_secs(1);
 const REPLY_SUCCESS: u16 = 200;
 
 /// A running incoming route.
@@ -135,8 +137,8 @@ impl Source {
         }
         self.lock().await?;
         let channel = self.consuming.channel().await?;
-        let prefetch = PREFETCH.max(2 * self.route.concurrency);
-        channel.basic_qos(prefetch, <_>::default()).await.map_err(failed(Operation::Consume))?;
+        let qos = channel.basic_qos(self.prefetch(), <_>::default());
+        qos.await.map_err(failed(Operation::Consume))?;
         // This is the default priority, but a stream refuses the argument. It must not be taken,
         // because the bridge would lose its position at every restart.
         let mut arguments = FieldTable::default();
@@ -149,6 +151,10 @@ impl Source {
             return Err(Obstacle::OtherConsumer);
         }
         Ok((channel, deliveries))
+    }
+
+    fn prefetch(&self) -> u16 {
+        PREFETCH.max(2 * self.route.concurrency)
     }
 
     /// Declares an exclusive queue, which lasts as long as the connection. Without it, two copies that
@@ -175,7 +181,8 @@ impl Source {
         stop: &mut watch::Receiver<()>,
     ) -> Option<Wait> {
         let tag = deliveries.tag();
-        let mut forwarding = pin!(self.forward_all(channel, deliveries).fuse());
+        let acks = Acks::default();
+        let mut forwarding = pin!(self.forward_all(channel, deliveries, &acks).fuse());
         let wait = tokio::select! {
             () = &mut forwarding => Some(self.status.wait_for(&Obstacle::Cancelled)),
             obstacle = self.watch_queue(channel) => Some(self.status.wait_for(&obstacle)),
@@ -184,7 +191,7 @@ impl Source {
             _ = stop.changed() => None,
         };
         if !forwarding.is_terminated() {
-            let cancel = channel.basic_cancel(tag, <_>::default());
+            let cancel = self.cancel(channel, tag, &acks);
             let _ = timeout(FINISH_TIMEOUT, join(cancel, &mut forwarding)).await;
         }
         close(channel).await;
@@ -194,17 +201,34 @@ impl Source {
         wait
     }
 
+    /// Cancels the consumer while no delivery is under way. A quorum queue would return that message,
+    /// and so put it behind the others that were returned.
+    async fn cancel(&self, channel: &Channel, tag: ShortString, acks: &Acks) {
+        let held = acks.hold();
+        let queue = inspect(channel, &self.route.queue).await;
+        if queue.is_ok_and(|queue| queue.message_count() > 0) {
+            // Once every prefetched message is here and unacknowledged, RabbitMQ sends no more.
+            let _ = timeout(REFILL_TIMEOUT, held.reaches(self.prefetch())).await;
+        }
+        let _ = channel.basic_cancel(tag, <_>::default()).await;
+    }
+
     /// Returns once the deliveries have ended, and each message in progress is stored.
-    async fn forward_all(&self, channel: &Channel, deliveries: Consumer) {
+    async fn forward_all(&self, channel: &Channel, deliveries: Consumer, acks: &Acks) {
         // RabbitMQ delivers the prefetched messages of a lost channel again.
         let is_open = || channel.status().connected();
         deliveries
             .scan((), |(), next| ready(next.ok().filter(|_| is_open())))
-            .map(|message| self.forward(message))
+            .map(async |message| (self.forward(&message).await, message))
             .buffer_unordered(self.route.concurrency.into())
-            .filter_map(ready)
             // Later messages do not wait for an unconverted one. The prefetch limits their number.
-            .for_each_concurrent(None, |(message, reason)| self.set_aside(message, reason))
+            .for_each_concurrent(None, async |(result, message)| {
+                match result {
+                    Ok(outcome) => outcome.increment(1),
+                    Err(reason) => self.set_aside(&message, reason).await,
+                }
+                acks.send(&message).await;
+            })
             .await;
     }
 
@@ -240,8 +264,8 @@ impl Source {
         }
     }
 
-    /// Stores a message in the mesh and acknowledges it, or returns it if it cannot be converted.
-    async fn forward(&self, message: Delivery) -> Option<(Delivery, Unconvertible)> {
+    /// Returns the counter of the outcome once the mesh has the event.
+    async fn forward(&self, message: &Delivery) -> Result<&Counter, Unconvertible> {
         if message.properties.reply_to().is_some() {
             self.reply_warning.call_once(|| {
                 tracing::warn!(
@@ -251,17 +275,6 @@ impl Source {
                 );
             });
         }
-        match self.publish(&message).await {
-            Ok(outcome) => {
-                acknowledge(&message, outcome).await;
-                None
-            }
-            Err(reason) => Some((message, reason)),
-        }
-    }
-
-    /// Returns the counter of the outcome once the mesh has the event.
-    async fn publish(&self, message: &Delivery) -> Result<&Counter, Unconvertible> {
         let Some((event, data)) = to_event(&self.route, message)? else { return Ok(&self.skipped) };
         let attempt = || self.status.answer_of(Peer::Mesh, self.emitter.publish(&event, data));
         self.status.retry(attempt).await?;
@@ -270,12 +283,12 @@ impl Source {
 
     /// Moves a message to the unconverted queue. Rejecting it would discard it, or send it round the
     /// queue's retry loop.
-    async fn set_aside(&self, message: Delivery, reason: Unconvertible) {
+    async fn set_aside(&self, message: &Delivery, reason: Unconvertible) {
         let to = Address { exchange: "".into(), key: self.route.unconverted.clone() };
         let queue = Printable(self.route.queue.as_str());
         let text = reason.to_string();
         tracing::warn!(%queue, reason = %Printable(&text), "moving a message to {}", to.key);
-        let properties = to_unconverted(&self.route, &message, &reason);
+        let properties = to_unconverted(&self.route, message, &reason);
         let send = || async {
             let sent = self.publishing.send(&to, &message.data, properties.clone()).await;
             if let Err(Obstacle::Unroutable(_)) = sent {
@@ -284,14 +297,44 @@ impl Source {
             sent
         };
         self.status.retry(|| self.status.answer_of(Peer::RabbitMq, send())).await;
-        acknowledge(&message, &self.unconverted).await;
+        self.unconverted.increment(1);
     }
 }
 
-async fn acknowledge(message: &Delivery, outcome: &Counter) {
-    outcome.increment(1);
-    // This fails only if the channel is lost, which also ends the deliveries.
-    let _ = message.ack(<_>::default()).await;
+/// Sends the acknowledgements of one channel.
+#[derive(Default)]
+struct Acks {
+    /// The number that are being held back, or `None` while they are sent at once.
+    held: watch::Sender<Option<u16>>,
+}
+
+impl Acks {
+    async fn send(&self, message: &Delivery) {
+        self.held.send_if_modified(|held| held.as_mut().map(|count| *count += 1).is_some());
+        let _ = self.held.subscribe().wait_for(Option::is_none).await;
+        // This fails only if the channel is lost, which also ends the deliveries.
+        let _ = message.ack(<_>::default()).await;
+    }
+
+    /// Holds back the acknowledgements until the result is dropped.
+    fn hold(&self) -> HeldAcks<'_> {
+        self.held.send_replace(Some(0));
+        HeldAcks(self)
+    }
+}
+
+struct HeldAcks<'a>(&'a Acks);
+
+impl HeldAcks<'_> {
+    async fn reaches(&self, count: u16) {
+        let _ = self.0.held.subscribe().wait_for(|held| *held >= Some(count)).await;
+    }
+}
+
+impl Drop for HeldAcks<'_> {
+    fn drop(&mut self) {
+        self.0.held.send_replace(None);
+    }
 }
 
 /// Returns the prefetched messages to the queue, after the acknowledgements that were sent.

@@ -217,8 +217,15 @@ impl Process {
 
     /// Sends SIGTERM, and waits for a successful exit.
     #[track_caller]
-    pub(super) fn stop(mut self) {
+    pub(super) fn stop(self) {
+        self.stop_while(|_| {});
+    }
+
+    /// Like [`Self::stop`], and calls `meanwhile` after the signal.
+    #[track_caller]
+    pub(super) fn stop_while(mut self, meanwhile: impl FnOnce(&Self)) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
+        meanwhile(&self);
         assert!(block_until(|| self.child.try_wait().unwrap()).success(), "{}", self.log());
     }
 }

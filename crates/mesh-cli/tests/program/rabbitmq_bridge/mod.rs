@@ -14,6 +14,7 @@ mod guide;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mesh_tests::servers::Direction;
 use mesh_tests::servers::rabbit::{self, Account};
 use mesh_tests::wait::block_until;
 use serde_json::{Value, json};
@@ -218,7 +219,17 @@ async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
         // The link is so slow that the first bridge stops in the middle of the backlog.
         fixture.proxy.delay(Duration::from_millis(100));
         let routes = TAKE.replace(" }", &format!(", concurrency = {concurrency} }}"));
-        fixture.bridge(&routes).ready().stop();
+        let bridge = fixture.bridge(&routes).ready();
+        // RabbitMQ receives the last acknowledgements together with whatever the bridge sends to stop.
+        fixture.proxy.stall(Direction::ToServer);
+        block_until(|| {
+            let forwarded = fixture.read("new").lines().count();
+            fixture.pika(&json!(["depth", "q"])) == expected.len() - forwarded
+        });
+        bridge.stop_while(|bridge| {
+            bridge.wait_for_http("/readyz", "503");
+            fixture.proxy.resume();
+        });
         fixture.proxy.delay(Duration::ZERO);
         let bridge = fixture.bridge(&routes);
         block_until(|| BTreeSet::from_iter(fixture.read("new").lines()).len() == expected.len());
