@@ -15,6 +15,9 @@ use crate::text;
 const GUIDE: &str = include_str!("../../../../../docs/guides/from-rabbitmq.md");
 
 /// Like the old `shop`, with the customer `new`.
+///
+/// Neither waits for its consumers. Debug builds on two cores forward little more than 200 messages a
+/// second, and near that rate the backlog of each kill takes minutes to clear.
 const SHOP: &str = r#"
 import itertools, signal, time
 from meshbus import MeshError, Service
@@ -31,7 +34,7 @@ for sent in itertools.takewhile(lambda _: not stop, itertools.count()):
         except MeshError:
             time.sleep(0.1)
     print(name, "new", sent)
-    time.sleep(0.01)
+    time.sleep(0.03)
 "#;
 
 const PRICES: &str = r#"

@@ -60,7 +60,7 @@ def shop(customer):
             channel.basic_publish("orders", key, json.dumps({"customer": customer, "id": sent}), properties)
             print(key, customer, sent)
             sent += 1
-            time.sleep(0.01)
+            time.sleep(0.03)
 
     keep_running(work)
 
