@@ -59,7 +59,9 @@ pub struct DroppedMessage {
 pub(super) enum DropCause {
     /// The message was never valid for this realm.
     Invalid,
-    /// It was a duplicate, or the gateway had no capacity to find that out.
+    /// This gateway has received it before. The first copy may still await a guard.
+    LocalDuplicate,
+    /// It was in the shared replay store, or the gateway had no capacity to find that out.
     PossibleDuplicate,
     /// It was above the sender's quota.
     RateLimited,

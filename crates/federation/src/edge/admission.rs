@@ -1,6 +1,6 @@
 //! Takes a message through the guards, and then routes or rejects it.
 
-use mesh_core::guard::{Guard as _, Now, Outcome, Refusal};
+use mesh_core::guard::{Now, Outcome, Refusal};
 use mesh_core::json::RawJson;
 use mesh_core::message::Message;
 use mesh_core::mx::{
@@ -311,18 +311,23 @@ impl Edge {
     ) {
         let at_least = match context.guards.cause(guard) {
             // A resent event is counted once.
-            DropCause::RateLimited => u64::from(!self.losses.is_abandoned(event)),
-            DropCause::PossibleDuplicate => 0,
+            DropCause::RateLimited => {
+                let is_new = !self.losses.is_abandoned(event);
+                self.losses.abandon(event);
+                u64::from(is_new)
+            }
+            DropCause::PossibleDuplicate => {
+                self.losses.abandon(event);
+                0
+            }
+            // Abandoning the event would refuse its first copy too.
+            DropCause::LocalDuplicate => 0,
             // Only a watch has asked for such an event. It was never valid for another sink.
             DropCause::Invalid | DropCause::Denied => {
                 self.report_to_watch(event, 0);
                 return;
             }
         };
-        // The first copy of a local duplicate may still await a guard.
-        if guard != context.guards.replay.name() {
-            self.losses.abandon(event);
-        }
         if self.report_to_watch(event, at_least) {
             return;
         }

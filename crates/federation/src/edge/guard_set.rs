@@ -43,7 +43,7 @@ pub(super) struct GuardSet {
     causes: HashMap<&'static str, DropCause>,
     realm: RealmName,
     secret: HashSecret,
-    pub(super) replay: Arc<ReplayGuard>,
+    replay: Arc<ReplayGuard>,
     rate: Arc<RateLimitGuard>,
     rate_limits: RateLimits,
     /// The accumulated counters of the guard sets that reloads have replaced.
@@ -84,7 +84,7 @@ impl GuardSet {
             HashMap::from_iter(guards.iter().map(|(_, it)| (it.name(), cause(it.stage()))));
         causes.extend([
             (OVERLOAD, DropCause::PossibleDuplicate),
-            (replay.name(), DropCause::PossibleDuplicate),
+            (replay.name(), DropCause::LocalDuplicate),
             (rate.name(), DropCause::RateLimited),
         ]);
         let mut async_guards = Vec::new();
@@ -300,7 +300,7 @@ impl<'a> GuardContext<'a> {
     /// Returns the time since the first copy of the message arrived, if `guard` refused the message
     /// as a duplicate.
     pub(super) fn duplicate_age(&self, guard: &str, now: Now) -> Option<Duration> {
-        if guard == self.guards.replay.name() {
+        if self.guards.cause(guard) == DropCause::LocalDuplicate {
             return self.guards.replay.age(&self.incoming.inbound(), now);
         }
         self.incoming.duplicate_age.get().copied()

@@ -21,6 +21,7 @@ use super::store::{FailoverOptions, LeaseStore};
 use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::Task;
 use crate::outbox::Outbox;
+use crate::state::claim;
 use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign};
 
 /// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
@@ -142,7 +143,7 @@ impl FederationFacade {
     /// leases, or is on standby because another gateway is the active forwarder.
     ///
     /// # Errors
-    /// Returns an error if the store or the local bus fails.
+    /// Returns an error if the store or the local bus fails, or the store belongs to another realm.
     pub async fn start(
         host: &ComponentHost,
         backbone: Connection,
@@ -155,6 +156,7 @@ impl FederationFacade {
         let mut facade =
             Self { service: Arc::clone(&service), registrations: Vec::new(), tasks: Vec::new() };
         if let Some(store) = &service.store {
+            claim(&*store.store, host.realm()).await?;
             service.try_activate(store).await?;
             facade.tasks.push(Task::spawn(Arc::clone(&service).run_election()));
         }

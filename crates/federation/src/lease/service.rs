@@ -63,6 +63,12 @@ pub enum FederationError {
     /// The store could not be accessed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The store holds the state of another realm.
+    #[error("the state store belongs to the realm {owner}")]
+    ForeignStore {
+        /// The realm that used the store first.
+        owner: String,
+    },
     /// Subscribing to the source of a stored lease failed.
     #[error(transparent)]
     Source(#[from] TransportError),

@@ -79,6 +79,17 @@ fn with_context<E: Into<Box<dyn Error + Send + Sync>>>(
     move |error| ServiceError { context, cause: error.into(), hint }
 }
 
+fn facade_failure(facade: &str, error: FederationError) -> ServiceError {
+    let hint = match error {
+        FederationError::Host(_) | FederationError::Source(_) => PERMISSIONS_HINT,
+        FederationError::Store(_) => "check the `state` setting",
+        FederationError::ForeignStore { .. } => {
+            "name a file or buckets for this realm alone in the `state` setting"
+        }
+    };
+    with_context(facade, hint)(error)
+}
+
 /// The result of [`GatewayService::reload`].
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
@@ -320,7 +331,7 @@ impl Startup<'_> {
         options.listed = edge.listed_realms();
         FederationFacade::start(host, self.backbone.clone(), options)
             .await
-            .map_err(with_context("leases", PERMISSIONS_HINT))
+            .map_err(|error| facade_failure("leases", error))
     }
 
     async fn start_sessions(
@@ -336,11 +347,9 @@ impl Startup<'_> {
             listed: edge.listed_realms(),
             ..SessionOptions::default()
         };
-        SessionsFacade::start(host, self.backbone.clone(), options).await.map_err(|error| {
-            let is_store = matches!(error, FederationError::Store(_));
-            let hint = if is_store { "check the `state` setting" } else { PERMISSIONS_HINT };
-            with_context("sessions", hint)(error)
-        })
+        SessionsFacade::start(host, self.backbone.clone(), options)
+            .await
+            .map_err(|error| facade_failure("sessions", error))
     }
 
     async fn start_gateway(

@@ -20,6 +20,7 @@ use super::directory::{SessionDirectory, SessionError};
 use super::table::{Session, SessionLimits, SessionRefusal};
 use crate::event::{Event, EventError};
 use crate::lease::{FederationError, bad_request};
+use crate::state::claim;
 use crate::{
     Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Registration, Remote, Reply,
     Sign,
@@ -169,13 +170,16 @@ impl SessionsFacade {
     /// Loads the stored sessions, and starts serving the commands in the host's realm.
     ///
     /// # Errors
-    /// Returns an error if the store or the local bus fails.
+    /// Returns an error if the store or the local bus fails, or the store belongs to another realm.
     pub async fn start(
         host: &ComponentHost,
         backbone: Connection,
         options: SessionOptions,
     ) -> Result<Self, FederationError> {
         let SessionOptions { limits, store, policy, signer, listed, random } = options;
+        if let Some(store) = &store {
+            claim(&**store, host.realm()).await?;
+        }
         let clock = Arc::clone(host.local().clock());
         let directory =
             Arc::new(SessionDirectory::open(clock, limits, store).await?.with_listed(listed));

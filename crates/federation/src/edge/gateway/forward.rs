@@ -102,7 +102,7 @@ impl Shared {
                 }
             }
             // These drops precede the rate limit, so forwarding them could flood the local bus.
-            DropCause::Invalid | DropCause::PossibleDuplicate => {}
+            DropCause::Invalid | DropCause::LocalDuplicate | DropCause::PossibleDuplicate => {}
         }
     }
 

@@ -68,7 +68,7 @@ async fn expiry_during_downtime_is_reported_by_next_gateway() {
     let second = start_gateway(&fixture, "g2", &store).await;
     assert_eq!(notices(&shop.drain().await), [NoticeKind::Ended(EndReason::Expired)]);
     assert_eq!(second.status().leases, 0);
-    assert_eq!(store.entries(), 1);
+    assert_eq!(store.entries(), 2, "only the lock and the realm's name are left");
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn denied_lease_ends_at_restart_takeover_and_reload() {
         let received = shop.drain().await;
         assert_eq!(notices(&received), [NoticeKind::Ended(EndReason::Evicted)], "{moment}");
         assert_eq!((received.len(), second.status().sources), (1, 0), "{moment}");
-        assert_eq!(shared.entries(), 1 + usize::from(is_reload), "{moment}");
+        assert_eq!(shared.entries(), 2 + usize::from(is_reload), "{moment}");
     }
 }
 
@@ -223,7 +223,7 @@ async fn one_standby_takes_over_from_a_killed_gateway() {
     assert_eq!((notices(&received), events(&received)), (vec![NoticeKind::Missed(0)], vec!["1"]));
     assert_eq!(two.status().counts.restored + three.status().counts.restored, 1);
     fixture.request(UNSUBSCRIBE, Some(mx("shop")), &by_id(&id)).await.unwrap();
-    assert_eq!(store.entries(), 1, "only the lock is left");
+    assert_eq!(store.entries(), 2, "only the lock and the realm's name are left");
 }
 
 #[tokio::test]

@@ -51,6 +51,29 @@ async fn one_setting_shares_leases_sessions_and_replay_entries() {
 }
 
 #[tokio::test]
+async fn store_of_leases_or_sessions_is_refused_to_a_second_realm() {
+    let network = Network::with_wildcards(true, true);
+    let used = stores(&network).unwrap();
+    drop(replica(&network, Some(used.clone())).await);
+    let own = || stores(&network).unwrap();
+    for (state, is_refused) in [
+        (Stores { leases: used.leases, ..own() }, true),
+        (Stores { sessions: used.sessions, ..own() }, true),
+        // The keys of replay entries depend on the realm.
+        (Stores { replay: used.replay, ..own() }, false),
+    ] {
+        let sessions = Some(SessionOptions::default());
+        let options = RealmOptions { state: Some(state), sessions, ..RealmOptions::default() };
+        let outbound = ResolvedClient::new(network.backbone.connect());
+        let config = EdgeConfig::new(realm("bank"));
+        let bank = RealmClient::start(config, outbound, network.local.connect(), options).await;
+        let error = bank.err().map(|error| error.to_string());
+        let expected = "the state store belongs to the realm acme.com";
+        assert_eq!(error.as_deref(), is_refused.then_some(expected));
+    }
+}
+
+#[tokio::test]
 async fn replicas_with_different_state_are_unhealthy_until_one_stops() {
     for (first, second) in [(0, 0), (0, 1), (1, 0), (1, 2), (1, 1)] {
         let network = Network::with_wildcards(true, true);
