@@ -36,6 +36,7 @@ mod state;
 mod test_network;
 #[cfg(test)]
 mod testing;
+mod warnings;
 
 pub use direct::{DirectError, DirectErrorKind, DirectRoute};
 pub use event::EventError;

@@ -14,7 +14,9 @@ use mesh_core::store::KeyValue;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 
-use super::forward::{Counts, FederationCounts, OutboxLimits, SinkSender, UNLISTED_BYTES};
+use super::forward::{
+    Counts, FederationCounts, OutboxLimits, SinkSender, UNLISTED_BYTES, WARNING_INTERVAL,
+};
 use super::notice::EndReason;
 use super::service::{ActiveRegistration, FederationError, LeaseService, Reply, State};
 use super::store::{FailoverOptions, LeaseStore};
@@ -22,6 +24,7 @@ use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::Task;
 use crate::outbox::Outbox;
 use crate::state::claim;
+use crate::warnings::WarningLimit;
 use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign};
 
 /// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
@@ -331,7 +334,7 @@ fn new_service(
         listed,
         unlisted_bytes: Arc::new(Semaphore::new(UNLISTED_BYTES)),
         denied,
-        next_warning: Mutex::default(),
+        warnings: WarningLimit::new(1, WARNING_INTERVAL),
     });
     let state = State { table, sources: BTreeMap::new(), loaded: store.is_none() };
     LeaseService {

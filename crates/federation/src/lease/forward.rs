@@ -22,6 +22,7 @@ use crate::counters::define_counters;
 use crate::edge::is_undelivered;
 use crate::event::{Event, EventError};
 use crate::outbox::{Backlog, Outbox, Pending, Sender};
+use crate::warnings::WarningLimit;
 use crate::{ListedRealms, Random, Sign};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(2) };
@@ -33,8 +34,8 @@ pub(super) const UNLISTED_BYTES: usize = 16 << 20;
 /// messages, which is half of what the adapters allow.
 const MIN_SHARE_BYTES: usize = 8 << 10;
 
-/// The minimum time between warnings, because other realms can cause any number of failures.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// The minimum time between warnings.
+pub(super) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The sender path of notices.
 const NOTICE_SOURCE: &str = "_federation.emits.lease-notice";
@@ -145,8 +146,7 @@ pub(super) struct SinkSender {
     pub(super) unlisted_bytes: Arc<Semaphore>,
     /// The leases to end. If the channel is full, a lease is reported again by its next event.
     pub(super) denied: mpsc::Sender<LeaseId>,
-    /// The earliest monotonic time of the next warning.
-    pub(super) next_warning: Mutex<Duration>,
+    pub(super) warnings: WarningLimit,
 }
 
 /// An event or notice in the queue of its sink's realm.
@@ -385,10 +385,7 @@ impl SinkSender {
     }
 
     fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
-        let now = self.backbone.clock().monotonic();
-        let mut next = self.next_warning.lock();
-        if now >= *next {
-            *next = now.saturating_add(WARNING_INTERVAL);
+        if self.warnings.allows(self.backbone.clock().monotonic()) {
             tracing::warn!(%sink, lease = %id, %error, "failed to send a leased event or notice");
         }
     }

@@ -1,6 +1,5 @@
 //! Carries out the decision for one message: forwards it, and sends the reply.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mesh_core::message::Message;
@@ -86,7 +85,7 @@ impl Shared {
         match cause {
             DropCause::RateLimited => {
                 let Some(event) = self.watch_event(message) else { return };
-                if !self.warned_of_rate.swap(true, Ordering::Relaxed) {
+                if self.rate_warnings.allows(self.backbone.clock().monotonic()) {
                     let realm = event.from.realm.as_str();
                     tracing::warn!(
                         "dropping watched events above the rate limit; if this traffic is expected, \

@@ -19,7 +19,7 @@ mod tasks;
 use std::iter;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -46,10 +46,10 @@ use super::status::{EdgeStatus, Metrics, MonitoredSubscription, Side, Subscripti
 use crate::PendingRequests;
 use crate::limiter::RealmLimiter;
 use crate::local::reply_filter;
+use crate::warnings::WarningLimit;
 
-/// The number of warnings about single messages per cleanup interval. Other realms can cause any
-/// number of failures, which the counters still include.
-const MAX_WARNINGS: u64 = 10;
+/// The number of warnings about single messages per cleanup interval.
+const MAX_WARNINGS: u32 = 10;
 
 /// A running gateway between a backbone and a realm's local bus.
 ///
@@ -131,10 +131,9 @@ struct Shared {
     error_replies: RealmLimiter,
     /// Limits the delayed replies to duplicate requests.
     duplicates: RealmLimiter,
-    /// The number of failures in this cleanup interval that called for a warning.
-    warnings: AtomicU64,
-    /// Whether this cleanup interval has had its warning about rate-limited watched events.
-    warned_of_rate: AtomicBool,
+    warnings: WarningLimit,
+    /// For the warning about rate-limited watched events, which the others must not displace.
+    rate_warnings: WarningLimit,
     order: EventOrder,
     /// Limits the events that wait for earlier events or for their confirmation.
     queued_events: RealmLimiter,
@@ -422,8 +421,8 @@ impl Shared {
             wildcard_replies: subscriptions.replies.is_some(),
             error_replies: limiter(buffer, buffer.div_ceil(2)),
             duplicates: limiter(buffer, buffer.div_ceil(2)),
-            warnings: AtomicU64::new(0),
-            warned_of_rate: AtomicBool::new(false),
+            warnings: WarningLimit::new(MAX_WARNINGS, options.cleanup_interval),
+            rate_warnings: WarningLimit::new(1, options.cleanup_interval),
             order: EventOrder::default(),
             queued_events: limiter(buffer.saturating_mul(4), buffer),
             admitted_events: AtomicU64::new(0),
@@ -446,7 +445,7 @@ impl Shared {
     }
 
     fn may_warn(&self) -> bool {
-        self.warnings.fetch_add(1, Ordering::Relaxed) < MAX_WARNINGS
+        self.warnings.allows(self.backbone.clock().monotonic())
     }
 
     /// Waits until the gateway is in `phase` or a later one.

@@ -158,8 +158,6 @@ impl Shared {
             loop {
                 self.backbone.clock().sleep(self.options.cleanup_interval).await;
                 self.edge.reclaim(self.now());
-                self.warnings.store(0, Ordering::Relaxed);
-                self.warned_of_rate.store(false, Ordering::Relaxed);
                 self.send_notices(&mut backlog).await;
                 let status = self.status();
                 self.metrics.report(&status);
