@@ -24,6 +24,8 @@ services:
     working_dir: /etc/mesh
     environment:
       MESH_DIR: /var/lib/mesh/.mesh
+    # For `mesh console --in-container --port 8080`. Nothing listens there otherwise.
+    ports: ["127.0.0.1:8080:8080"]
     volumes:
       - ./config:/etc/mesh:ro
       - mesh:/var/lib/mesh

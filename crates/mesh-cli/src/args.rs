@@ -15,7 +15,7 @@ use crate::view::progress;
 
 pub(crate) const STATE_DIR_VARIABLE: &str = "MESH_DIR";
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct MeshArgs {
     /// The mesh file, or a directory that contains one. Default: the nearest mesh.toml in the
     /// current directory or above.
@@ -33,9 +33,9 @@ impl MeshArgs {
         Ok(MeshFiles::read(&self.path()?)?)
     }
 
-    /// Returns the name of the option if it is on the command line.
-    pub(crate) fn given(&self) -> Option<&'static str> {
-        self.path.as_ref().map(|_| "--mesh")
+    /// Returns whether the option is on the command line.
+    pub(crate) fn is_given(&self) -> bool {
+        self.path.is_some()
     }
 
     /// Opens the project, whose progress is printed.
@@ -47,6 +47,11 @@ impl MeshArgs {
         }
         Ok(project)
     }
+
+    /// Opens the project for a command that changes the mesh, which its audit log then records.
+    pub(crate) fn project_to_change(&self, shell: &mut Shell) -> Result<Project, Failure> {
+        self.project(shell).inspect(|project| shell.audit(project))
+    }
 }
 
 /// Opens the project of a mesh file or its directory, with the state directory in `MESH_DIR`.
@@ -54,7 +59,7 @@ pub(crate) fn open_project(path: impl AsRef<Path>) -> mesh_deploy::Result<Projec
     state_dir_from_env().into_iter().try_fold(Project::open(path)?, Project::with_state_dir)
 }
 
-fn state_dir_from_env() -> Option<PathBuf> {
+pub(crate) fn state_dir_from_env() -> Option<PathBuf> {
     env::var_os(STATE_DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(Into::into)
 }
 

@@ -1,12 +1,10 @@
 //! Inspects a mesh through its controller, with only a person's credential.
 
-use std::env;
 use std::time::Duration;
 
 use clap::Args;
 use mesh_admin::dead_letters::{Entry, Selection};
 use mesh_core::catalog::InspectRequest;
-use mesh_core::credential::ServerAddress;
 use mesh_deploy::error_chain;
 use mesh_deploy::inspection::{LetterQuery, Letters, Query};
 use mesh_sdk::RequestError;
@@ -15,9 +13,11 @@ use serde_json::json;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 
-use crate::client::{CallError, Client, ClientArgs, CredentialFiles, Role};
+use crate::args::MeshArgs;
+use crate::client::{CallError, Client, CredentialFiles, Role};
+use crate::select::{ClientArgs, Options, Selected, UrlArgs};
 use crate::shell::{Failure, Shell};
-use crate::standalone::{Bus, BusArgs};
+use crate::standalone::Bus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Longer than the controller waits for a slow broker. A silent controller fails one call much sooner.
@@ -28,7 +28,9 @@ const ON_SITE: &str = "run this command on the controller's machine";
 #[derive(Debug, Args)]
 pub(crate) struct SourceArgs {
     #[command(flatten)]
-    pub(crate) bus: BusArgs,
+    mesh: MeshArgs,
+    #[command(flatten)]
+    url: UrlArgs,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -39,38 +41,31 @@ pub(crate) enum Source {
 }
 
 impl SourceArgs {
-    /// Prefers an option, then `MESH_CONTEXT`, then the state directory or `MESH_URL`, and last the
-    /// default credential.
     pub(crate) fn select(&self, shell: &mut Shell) -> Result<Source, Failure> {
-        match (self.bus.given(), self.client.given()) {
-            (Some(bus), Some(client)) => {
-                return Err(Failure::new(
-                    format!("{bus} conflicts with {client}"),
-                    "pass only one",
-                ));
+        let Self { mesh, url, client } = self;
+        let options = Options { mesh: Some(mesh), url: Some(url), client: Some(client) };
+        Ok(match options.select(Role::Person, shell)? {
+            Selected::Directory(project) => Source::Direct(Bus::Managed(project)),
+            Selected::Url(bus) => Source::Direct(Bus::Standalone(bus)),
+            Selected::Credential(files) => {
+                Source::Remote(Remote { files, client: OnceCell::new() })
             }
-            (Some(_), None) => return self.bus.select(shell).map(Source::Direct),
-            (None, None) if env::var_os("MESH_CONTEXT").is_none_or(|name| name.is_empty()) => {
-                let bus = self.bus.select(shell);
-                let is_usable = match &bus {
-                    Ok(Bus::Managed(project)) => project.has_state(),
-                    Ok(Bus::Standalone(_)) => true,
-                    Err(_) => env::var_os("MESH_URL").is_some_and(|url| !url.is_empty()),
-                };
-                if is_usable || !self.client.has_person() {
-                    return bus.map(Source::Direct);
-                }
+        })
+    }
+
+    /// Returns the option that selects `bus` in any directory, quoted for a POSIX shell.
+    pub(crate) fn to_shell_words(&self, bus: &Bus) -> String {
+        let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+        match (bus, &self.url.url) {
+            (Bus::Managed(project), _) => {
+                let file = project.mesh_file();
+                let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+                format!("--mesh {}", quote(&file.to_string_lossy()))
             }
-            (None, _) => {}
+            // A URL with a login must not be shown.
+            (_, Some(url)) if !url.contains(['@', '?']) => format!("--url {}", quote(url)),
+            _ => r#"--url "$MESH_URL""#.to_owned(),
         }
-        let files = self.client.resolve(Role::Person)?;
-        let credential = files.read()?;
-        // A default may belong to another mesh than the checkout in the current directory.
-        if let Some(server) = credential.url().server().filter(|_| self.client.given().is_none()) {
-            let address = ServerAddress::from(server);
-            shell.print_note(&format!("using the mesh at {address} as {}", credential.principal()));
-        }
-        Ok(Source::Remote(Remote { files, client: OnceCell::new() }))
     }
 }
 

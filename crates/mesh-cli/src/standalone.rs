@@ -1,110 +1,34 @@
-//! `--url`, which selects a standalone bus instead of a mesh file or a credential.
+//! A standalone bus, which has a URL instead of a mesh file.
 
-use std::env;
 use std::time::Duration;
 
-use clap::Args;
 use mesh_admin::standalone::{self, Error};
 use mesh_core::identity::Principal;
 use mesh_core::port::{Connection, ErrorKind};
-use mesh_deploy::{Project, error_chain, find_mesh_file};
+use mesh_deploy::{Project, error_chain};
 use mesh_sdk::{ConnectError, Endpoint};
 
-use crate::args::MeshArgs;
-use crate::shell::{Failure, Shell};
+use crate::shell::Failure;
 
 /// Closing takes this long if RabbitMQ has blocked the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-#[derive(Debug, Args)]
-pub(crate) struct UrlArgs {
-    /// The broker of services that run with MESH_URL, such as nats://localhost:4222. Default:
-    /// MESH_URL, unless there is a mesh file, MESH_CREDENTIAL or MESH_CONTEXT.
-    // A string, because clap would echo an invalid value with its password.
-    #[arg(long)]
-    url: Option<String>,
-}
-
-impl UrlArgs {
-    /// Returns the standalone bus, if one is selected. `other` names an option on the command line
-    /// that selects a managed mesh.
-    pub(crate) fn select(
-        &self,
-        other: Option<&str>,
-        shell: &mut Shell,
-    ) -> Result<Option<Standalone>, Failure> {
-        let url = match (&self.url, other) {
-            (Some(_), Some(other)) => {
-                return Err(Failure::new(format!("--url conflicts with {other}"), "pass only one"));
-            }
-            (Some(url), None) => Some(url.clone()),
-            (None, Some(_)) => None,
-            (None, None) => url_from_env(shell),
-        };
-        let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost; \
-            docs/reference/brokers.md lists its other settings";
-        let endpoint = url.map(|url| url.parse().and_then(Endpoint::with_env)).transpose();
-        Ok(endpoint.map_err(|error| Failure::new(error_chain(&error), hint))?.map(Standalone))
-    }
-}
-
-/// Returns `MESH_URL`, unless something else in the environment selects a managed mesh.
-fn url_from_env(shell: &mut Shell) -> Option<String> {
-    let url = env::var("MESH_URL").ok().filter(|url| !url.is_empty())?;
-    let variable =
-        ["MESH_CREDENTIAL", "MESH_CONTEXT"].into_iter().find(|name| env::var_os(name).is_some());
-    let file = || Some(find_mesh_file(None).ok()?.display().to_string());
-    let Some(other) = variable.map(String::from).or_else(file) else { return Some(url) };
-    shell.print_note(&format!("ignoring MESH_URL because of {other}; pass --url to use it"));
-    None
-}
-
-// The options of a command that works on either kind of bus.
-#[derive(Debug, Args)]
-pub(crate) struct BusArgs {
-    #[command(flatten)]
-    mesh: MeshArgs,
-    #[command(flatten)]
-    url: UrlArgs,
-}
 
 pub(crate) enum Bus {
     Managed(Project),
     Standalone(Box<Standalone>),
 }
 
-impl BusArgs {
-    /// Returns the name of an option that is on the command line.
-    pub(crate) fn given(&self) -> Option<&'static str> {
-        self.mesh.given().or(self.url.url.as_ref().map(|_| "--url"))
-    }
-
-    pub(crate) fn select(&self, shell: &mut Shell) -> Result<Bus, Failure> {
-        match self.url.select(self.mesh.given(), shell)? {
-            Some(bus) => Ok(Bus::Standalone(bus.into())),
-            None => self.mesh.project(shell).map(Bus::Managed),
-        }
-    }
-
-    /// Returns the option that selects `bus` in any directory, quoted for a POSIX shell.
-    pub(crate) fn to_shell_words(&self, bus: &Bus) -> String {
-        let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
-        match (bus, &self.url.url) {
-            (Bus::Managed(project), _) => {
-                let file = project.mesh_file();
-                let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
-                format!("--mesh {}", quote(&file.to_string_lossy()))
-            }
-            // A URL with a login must not be shown.
-            (_, Some(url)) if !url.contains(['@', '?']) => format!("--url {}", quote(url)),
-            _ => r#"--url "$MESH_URL""#.to_owned(),
-        }
-    }
-}
-
 pub(crate) struct Standalone(Endpoint);
 
 impl Standalone {
+    /// Parses a URL, and adds the TLS settings of the environment.
+    pub(crate) fn parse(url: &str) -> Result<Self, Failure> {
+        let hint = "use a URL such as nats://localhost:4222 or amqp://guest:guest@localhost; \
+            docs/reference/brokers.md lists its other settings";
+        let endpoint = url.parse().and_then(Endpoint::with_env);
+        endpoint.map(Self).map_err(|error| Failure::new(error_chain(&error), hint))
+    }
+
     pub(crate) async fn connect(&self, principal: Principal) -> Result<Connection, Failure> {
         let connection =
             mesh_sdk::connect_endpoint(self.0.clone().into_standalone(principal)).await;
@@ -133,6 +57,13 @@ impl Standalone {
         controller.transport().close(CLOSE_TIMEOUT).await;
         result
     }
+}
+
+/// The error of a command that needs the list of tools.
+pub(crate) fn no_catalogue() -> Failure {
+    let hint = "`mesh tool call MODULE.TOOL` works without one; for a list of the tools, add a mesh \
+        file as docs/guides/from-url.md describes";
+    Failure::new("a bus with only a URL has no catalogue of tools", hint)
 }
 
 impl From<Error> for Failure {

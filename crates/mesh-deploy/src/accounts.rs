@@ -264,7 +264,7 @@ pub(crate) async fn lock_out(
     // A broker that is down must not keep the users on the other one.
     let mut results = Vec::new();
     for (broker, logins) in users {
-        results.push(match broker {
+        let result = match broker {
             BrokerKind::Amqp => async { Amqp::new(deployment)?.remove_users(logins).await }.await,
             BrokerKind::Nats if deployment.runs_nats() => {
                 own::remove_users(&deployment.project, logins).await
@@ -275,9 +275,10 @@ pub(crate) async fn lock_out(
                 let is_observable = server.map(|it| it.require_creds(&stores.nats, logins));
                 is_observable.transpose().and(published)
             }
-        });
+        };
+        results.push(result.map(|activation| deployment.discount_unused(*broker, activation)));
     }
-    let mut activation = Activation::default();
+    let mut activation = Activation::Live;
     for result in results {
         activation.merge(result?);
     }
@@ -286,17 +287,26 @@ pub(crate) async fn lock_out(
 
 impl Project {
     /// Writes the configuration of the broker in use to `file`, without changing that broker:
-    /// RabbitMQ's definitions, a `nats-server.conf`, or the accounts for an adopted server.
+    /// RabbitMQ's definitions, the accounts for an adopted server, or the `nats-server.conf` of a
+    /// mesh that has realms and no nodes.
     ///
     /// It describes the [files in effect](Self::files), and contains password hashes. Users that
     /// have no credential yet get one; those files are returned.
     ///
     /// # Errors
-    /// Fails if the mesh files are invalid, a file cannot be written, or this directory is outdated.
+    /// Fails if the mesh files are invalid, a file cannot be written, this directory is outdated, or
+    /// the mesh runs its own server for its nodes.
     /// The first export for a broker that the mesh does not run needs [`Approval::Install`].
     pub async fn export(&self, file: &Path, approvals: &[Approval]) -> Result<Vec<IssuedFile>> {
         self.files()?.require_valid()?;
         check_writable(file, Overwrite::Replace)?;
+        let deployment = self.deployment()?;
+        if !deployment.has_external_broker() && !own::may_be_exported(&deployment) {
+            let message = "this mesh runs its own server, which needs no export";
+            let hint = "start it with `mesh up`; to use a server that you run yourself, adopt it as \
+                docs/guides/adoption.md describes";
+            return Err(Error::refused(message, hint));
+        }
         let mut stores = Stores::lock(self, "mesh bus export").await?;
         let deployment = self.deployment()?;
         deployment.note_unapplied_edits();

@@ -34,7 +34,7 @@ use serde::Serialize;
 use crate::accounts::{self, IssuedFile, Stores, Synced};
 use crate::broker::activation::Activation;
 use crate::broker::adopted::Adopted;
-use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
+use crate::broker::amqp::{Amqp, Export, LAVINMQ_HINT, LAVINMQ_WARNING, api_error};
 use crate::broker::config::amqp_layout;
 use crate::broker::{cluster, growth, queues};
 use crate::change::{self, Approval, Change};
@@ -396,7 +396,11 @@ impl BrokerUpdate<'_> {
     }
 
     fn record(&mut self, broker: BrokerKind, synced: Synced) {
-        self.applied.activation.merge(synced.activation);
+        if broker != self.new.primary && self.plan.updates_amqp {
+            self.applied.activation.merge(self.new.discount_unused(broker, synced.activation));
+        } else {
+            self.applied.activation = synced.activation;
+        }
         if broker == self.new.primary {
             self.applied.issued = synced.issued;
             self.applied.deactivated = synced.deactivated;
@@ -471,10 +475,12 @@ impl BrokerUpdate<'_> {
     /// Updates RabbitMQ: first what the files add, then the accounts, and then what they remove.
     async fn update_amqp(&mut self) -> Result<()> {
         self.begin(Step::UpdateAmqp);
+        let _cutover = self.new.project.hold_cutover()?;
+        self.new.project.refuse_during_cutover("change RabbitMQ")?;
         let amqp = Amqp::new(self.new)?;
         let export = amqp.export().await?;
         if export.is_lavinmq() {
-            self.new.project.note(LAVINMQ_WARNING.to_owned());
+            self.new.project.note(format!("{LAVINMQ_WARNING}; {LAVINMQ_HINT}"));
         }
         amqp.confirm_current(&export)?;
         // An `apply` that changes nothing must not make the other copies outdated.
@@ -659,7 +665,7 @@ impl BrokerUpdate<'_> {
             return Ok(false);
         }
         // A member that has not confirmed is harmless, unless it still allows what was removed.
-        let is_confirmed = activation.require_quorum()? == Activation::Live;
+        let is_confirmed = activation.require_quorum()?.unconfirmed().is_empty();
         if removes_access && !is_confirmed {
             self.limit_to(Outcome::Unconfirmed);
         }

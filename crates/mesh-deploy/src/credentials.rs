@@ -1,7 +1,8 @@
 //! Issuing, rotating, revoking and restoring credentials.
 //!
 //! A mesh that is about to move has accounts on two brokers. Each operation changes both, so that a
-//! cutover never brings back a secret that was replaced or revoked.
+//! cutover never brings back a secret that was replaced or revoked. This works in every phase of the
+//! cutover, which otherwise could wait for a revoked module that cannot get a new secret.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,6 +15,7 @@ use mesh_admin::secrets::{
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, PersonName, UserName};
 use mesh_core::time::Timestamp;
+use mesh_cutover::FileJournal;
 use serde::Serialize;
 
 use crate::accounts::{self, Stores, display_name};
@@ -137,7 +139,7 @@ impl Project {
             .replace(session.deployment.primary, &[name].into(), recipients, Existing::Refuse)
             .await?;
         session.update_target().await?;
-        Ok(session.report)
+        Ok(session.close())
     }
 
     /// Replaces the secrets of users, and the files that they read. The credentials are encrypted
@@ -146,8 +148,8 @@ impl Project {
     /// Clients with an old secret are disconnected, and reconnect with the new file.
     ///
     /// # Errors
-    /// Fails during a cutover, with JWT accounts, or if a name is unknown. If the broker does not
-    /// confirm the change, the old secrets stay valid.
+    /// Fails with JWT accounts, or if a name is unknown. If the broker refuses the change, the old
+    /// secrets stay valid. They may also do so unless [`CredentialReport::activation`] is live.
     pub async fn rotate(
         &self,
         users: &Users,
@@ -155,30 +157,39 @@ impl Project {
     ) -> Result<CredentialReport> {
         let mut session = Session::open(self, "rotate credentials").await?;
         let mut names = BTreeSet::new();
+        let mut active = Vec::new();
         for (broker, account) in session.select(users)? {
             let store = session.stores.get(broker)?;
-            if users.node().is_some() && store.state(account.login.as_str()) == Some(State::Revoked)
-            {
+            let is_revoked = store.state(account.login.as_str()) == Some(State::Revoked);
+            if users.node().is_some() && is_revoked {
                 session.skip(account, "it is revoked");
             } else {
                 check_rotation(self, &account, store, recipients)?;
+                active.extend((!is_revoked).then(|| account.name.clone()));
                 names.insert(account.name);
             }
         }
-        let mut brokers = session.deployment.brokers();
         if session.deployment.uses_jwts() {
             let hint = "have the server's owner replace the .creds files, and revoke the old JWTs";
             if !session.deployment.is_on_amqp() {
                 return Err(Error::refused("the mesh cannot rotate JWTs", hint));
             }
-            self.note(format!("the users on the cutover's target keep their JWTs; {hint}"));
-            brokers.pop();
+            session.replace(BrokerKind::Amqp, &names, recipients, Existing::Replace).await?;
+            // This admits the users that were revoked, whose old JWTs the owner has revoked.
+            session.update_target().await?;
+            if !active.is_empty() {
+                let users = active.join(", ");
+                let kept =
+                    format!("the cutover's target still accepts the JWTs of {users}; {hint}");
+                session.report.activation.merge(Activation::Unverified(vec![kept]));
+            }
+            return Ok(session.close());
         }
         // The target comes first, so that its old secret is gone once the visible one has changed.
-        for broker in brokers.into_iter().rev() {
+        for broker in session.deployment.brokers().into_iter().rev() {
             session.replace(broker, &names, recipients, Existing::Replace).await?;
         }
-        Ok(session.report)
+        Ok(session.close())
     }
 
     /// Revokes credentials and closes their connections, also during a cutover. Selecting a node
@@ -237,8 +248,7 @@ impl Project {
     /// again. Selecting a node skips the users who were revoked by name.
     ///
     /// # Errors
-    /// Fails during a cutover, if a named user has no old secret, or if the broker does not confirm
-    /// the change.
+    /// Fails if a named user has no old secret, or if the broker does not confirm the change.
     pub async fn restore(&self, users: &Users) -> Result<CredentialReport> {
         let mut session = Session::open(self, "restore credentials").await?;
         let mut restorable = Vec::new();
@@ -270,7 +280,7 @@ impl Project {
                 .await?;
         session.report.activation = activation.require_quorum()?;
         session.update_target().await?;
-        Ok(session.report)
+        Ok(session.close())
     }
 
     /// Lists the state of each user's secret.
@@ -324,6 +334,8 @@ enum Existing {
 struct Session {
     deployment: Deployment,
     stores: Stores,
+    /// Keeps the phase, on which a new user's permissions on RabbitMQ depend.
+    _cutover: Option<FileJournal>,
     report: CredentialReport,
 }
 
@@ -331,11 +343,22 @@ impl Session {
     async fn open(project: &Project, action: &'static str) -> Result<Self> {
         project.applied_sources()?.ok_or_else(never_applied)?;
         let stores = Stores::lock(project, action).await?;
-        project.refuse_during_cutover(action)?;
         let deployment = project.applied_deployment()?;
+        let cutover = deployment.is_on_amqp().then(|| project.hold_cutover()).transpose()?;
         deployment.refuse_if_outdated().await?;
         deployment.note_unapplied_edits();
-        Ok(Self { deployment, stores, report: CredentialReport::default() })
+        let report = CredentialReport { activation: Activation::Live, ..Default::default() };
+        Ok(Self { deployment, stores, _cutover: cutover, report })
+    }
+
+    /// Returns the report, which is live only if each of its users can log in.
+    fn close(mut self) -> CredentialReport {
+        let users = self.report.users.iter().map(|change| change.user.as_str());
+        let unverified = Adopted::new(&self.deployment).map(|it| it.unverified_users(users));
+        if let Some(users) = unverified.filter(|users| !users.is_empty()) {
+            self.report.activation.merge(Activation::Unverified(users));
+        }
+        self.report
     }
 
     fn skip(&mut self, account: Account, reason: &'static str) {
@@ -420,16 +443,18 @@ impl Session {
         let mut rotation = Rotation::stage(store, targets.clone(), options, now())?;
 
         let logins = Vec::from_iter(accounts.iter().map(|account| account.login.clone()));
-        self.report.activation.merge(publish_staged(deployment, broker, store, &logins).await?);
+        let activation = publish_staged(deployment, broker, store, &logins).await?;
+        self.report.activation.merge(deployment.discount_unused(broker, activation));
 
         rotation.commit(store, now())?;
         for (target, original) in targets.iter().zip(originals) {
             issued::restore_access(&target.file, original.as_ref())?;
         }
+        if is_encrypted {
+            accounts.iter().try_for_each(|account| remove(&account.file))?;
+        }
+        deployment.refresh_cutover_credentials(&accounts)?;
         for (account, target) in accounts.into_iter().zip(targets) {
-            if is_encrypted {
-                remove(&account.file)?;
-            }
             // Unlike nats-server, RabbitMQ keeps the connections of an old password open.
             if broker == BrokerKind::Amqp {
                 Amqp::new(deployment)?.disconnect(&account.principal).await?;
@@ -445,7 +470,7 @@ impl Session {
             && let Some(cluster) = broker::cluster::open(deployment)?
         {
             let activation = broker::cluster::sync(&cluster, deployment.project.timeout).await?;
-            self.report.activation.merge(activation);
+            self.report.activation.merge(deployment.discount_unused(broker, activation));
         }
         Ok(())
     }
@@ -455,7 +480,13 @@ impl Session {
         if self.deployment.is_on_amqp() && self.deployment.has_nats() {
             let synced =
                 accounts::sync(&self.deployment, BrokerKind::Nats, &mut self.stores).await?;
-            self.report.activation.merge(synced.activation);
+            self.report
+                .activation
+                .merge(self.deployment.discount_unused(BrokerKind::Nats, synced.activation));
+            // The target gives a restored user a new secret.
+            let mut restored = self.deployment.accounts(BrokerKind::Nats);
+            restored.retain(|account| synced.issued.iter().any(|it| it.user == account.name));
+            self.deployment.refresh_cutover_credentials(&restored)?;
         }
         Ok(())
     }
@@ -529,6 +560,10 @@ fn check_rotation(
             "the controller cannot read an encrypted credential",
             "omit --recipient",
         ));
+    }
+    if !matches!(account.principal, Principal::Person { .. }) && !recipients.is_empty() {
+        // The cutover could deliver nothing to this user, and would wait for it.
+        project.refuse_during_cutover("encrypt the credential of a module")?;
     }
     let old_recipient = store.record(account.login.as_str()).and_then(|it| it.recipients.first());
     if let Some(key) = old_recipient.filter(|_| recipients.is_empty()) {

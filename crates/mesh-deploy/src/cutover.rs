@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,11 +47,27 @@ const HOSTS_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long closing waits for a broker. Every request of a command has been answered or given up.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-// The steps that a command waits for, besides those of the orchestrator.
-const CONNECT_SOURCE: &str = "connecting to RabbitMQ (the source)";
-const CONNECT_TARGET: &str = "connecting to NATS (the target)";
-const MANAGEMENT: &str = "a request to the source broker's management API";
-const CONTROLLER: &str = "a request to the controller";
+/// What a command waits for, besides the steps of the orchestrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    ConnectSource,
+    ConnectTarget,
+    Management,
+    Controller,
+    InformHosts,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::ConnectSource => "connecting to RabbitMQ (the source)",
+            Self::ConnectTarget => "connecting to NATS (the target)",
+            Self::Management => "a request to the source broker's management API",
+            Self::Controller => "a request to the controller",
+            Self::InformHosts => "telling the hosts of the rollback",
+        })
+    }
+}
 
 /// The move of a running mesh from RabbitMQ (the source) to NATS (the target).
 ///
@@ -98,7 +115,7 @@ impl Cutover {
         if let Some(source) = &mut status.source {
             let deployment = self.project.applied_deployment()?;
             let amqp = Amqp::new(&deployment)?;
-            let counts = session.deadline.limit(MANAGEMENT, amqp.deliveries()).await;
+            let counts = session.deadline.limit(Step::Management, amqp.deliveries()).await;
             let counts = counts.ok().and_then(Result::ok).unwrap_or_default();
             source.deliveries = counts.into_values().reduce(u64::saturating_add);
         }
@@ -112,8 +129,8 @@ impl Cutover {
         let deadline = Deadline::start(&self.project);
         let journal = {
             let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
-            deadline.limit(CONTROLLER, self.refuse_during_rollout()).await??;
-            self.lock_journal().await?
+            deadline.limit(Step::Controller, self.refuse_during_rollout()).await??;
+            self.lock_journal(&deadline).await?
         };
         let session = self.open_on(Brokers::Both, journal, deadline).await?;
         session.close(session.orchestrator.arm().await).await
@@ -138,7 +155,7 @@ impl Cutover {
     /// offline.
     pub async fn switch(&self, without: &[String]) -> Result<Status> {
         let without = self.principals(without)?;
-        let session = self.open(self.lock_journal().await?).await?;
+        let session = self.open_locked().await?;
         session.close(session.orchestrator.switch(&without).await).await
     }
 
@@ -146,7 +163,7 @@ impl Cutover {
     /// cannot be undone. The backlog of the modules in `abandon` becomes dead letters.
     pub async fn finish(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
-        let session = self.open(self.lock_journal().await?).await?;
+        let session = self.open_locked().await?;
         self.clean_up(&session, session.orchestrator.finish(&abandon).await).await
     }
 
@@ -155,11 +172,11 @@ impl Cutover {
     /// the applied files name a target.
     pub async fn finish_without_source(&self, abandon: &[String]) -> Result<Status> {
         let abandon = self.principals(abandon)?;
-        let session = self.open(self.lock_journal().await?).await?;
+        let session = self.open_locked().await?;
         // A slow broker must not count as lost because the operator has chosen a short timeout.
-        if session.given_up == Some(CONNECT_SOURCE) {
+        if session.given_up == Some(Step::ConnectSource) {
             return session
-                .close(Err(CutoverError::TimedOut { step: CONNECT_SOURCE.into() }))
+                .close(Err(CutoverError::TimedOut { step: Step::ConnectSource.to_string() }))
                 .await;
         }
         self.clean_up(&session, session.orchestrator.finish_without_source(&abandon).await).await
@@ -182,7 +199,7 @@ impl Cutover {
     /// Returns to RabbitMQ, and keeps the order of events.
     pub async fn rollback(&self) -> Result<Status> {
         self.note_data_loss()?;
-        let session = self.open(self.lock_journal().await?).await?;
+        let session = self.open_locked().await?;
         session.close(session.orchestrator.rollback().await).await
     }
 
@@ -195,10 +212,10 @@ impl Cutover {
         };
         let deadline = Deadline::start(&self.project);
         let open = async |brokers| {
-            self.open_on(brokers, self.lock_journal().await?, deadline.clone()).await
+            self.open_on(brokers, self.lock_journal(&deadline).await?, deadline.clone()).await
         };
         // The modules must not wait until the connection to a frozen server has timed out.
-        let journal = self.lock_journal().await?;
+        let journal = self.lock_journal(&deadline).await?;
         let opened =
             timeout(OPEN_GRACE, self.open_on(Brokers::Both, journal, deadline.clone())).await;
         let lacks_target = opened.is_err();
@@ -250,7 +267,7 @@ impl Cutover {
         let result = tokio::select! {
             // This fails at once if a controller is running.
             Ok(never) = Box::pin(self.project.run_controller(|_| {})) => match never {},
-            result = deadline.limit("telling the hosts of the rollback", wait) => result,
+            result = deadline.limit(Step::InformHosts, wait) => result,
         };
         if result.is_err() {
             self.project.note(format!(
@@ -302,9 +319,9 @@ impl Cutover {
         FileJournal::read_only(&self.project.cutover_dir())
     }
 
-    async fn lock_journal(&self) -> Result<FileJournal> {
+    async fn lock_journal(&self, deadline: &Deadline) -> Result<FileJournal> {
         self.project.create_state_dir()?;
-        let deadline = Instant::now() + LOCK_TIMEOUT;
+        let deadline = Instant::now() + LOCK_TIMEOUT.min(deadline.remaining());
         loop {
             let error = match FileJournal::lock(&self.project.cutover_dir()) {
                 Ok(journal) => return Ok(journal),
@@ -318,6 +335,13 @@ impl Cutover {
             }
             sleep(RESUME_INTERVAL).await;
         }
+    }
+
+    /// Opens the session of a command that changes something. The wait for the lock is part of its
+    /// timeout.
+    async fn open_locked(&self) -> Result<Session> {
+        let deadline = Deadline::start(&self.project);
+        self.open_on(Brokers::Both, self.lock_journal(&deadline).await?, deadline).await
     }
 
     async fn open(&self, journal: FileJournal) -> Result<Session> {
@@ -340,12 +364,7 @@ impl Cutover {
                 "set `listen` under `[bus]` in the mesh file, then run `mesh apply` and `mesh up`";
             return Err(Error::refused("the mesh has no NATS server to move to", hint));
         }
-        let credentials = FileCredentials::new(
-            &deployment.credentials_dir(),
-            &project.target_credentials_dir(),
-            &project.cutover_dir(),
-        );
-        let credentials = Arc::new(credentials.with_store(project.store_dir(BrokerKind::Nats)));
+        let credentials = Arc::new(deployment.cutover_credentials());
 
         // A step fails only if it needs a broker that is down.
         let controller =
@@ -381,13 +400,13 @@ impl Cutover {
             }
         };
         let (source, target, hosts) = tokio::join!(
-            deadline.limit(CONNECT_SOURCE, source),
-            deadline.limit(CONNECT_TARGET, target),
+            deadline.limit(Step::ConnectSource, source),
+            deadline.limit(Step::ConnectTarget, target),
             hosts,
         );
         let given_up = match (&source, &target) {
-            (Err(_), _) => Some(CONNECT_SOURCE),
-            (_, Err(_)) => Some(CONNECT_TARGET),
+            (Err(_), _) => Some(Step::ConnectSource),
+            (_, Err(_)) => Some(Step::ConnectTarget),
             _ => None,
         };
         let unanswered = || Err(timed_out().with_detail("no answer within the timeout"));
@@ -399,7 +418,7 @@ impl Cutover {
             source.as_ref().err().is_none_or(|it| it.kind() == port::ErrorKind::Denied);
         if is_source_up && journal.is_writable() {
             deadline
-                .limit(MANAGEMENT, deployment.refuse_if_outdated_on(BrokerKind::Amqp))
+                .limit(Step::Management, deployment.refuse_if_outdated_on(BrokerKind::Amqp))
                 .await??;
         }
         let ports = Ports {
@@ -485,11 +504,11 @@ impl Deadline {
     /// Reports `step` if `request` is slow, and gives it up at the deadline.
     async fn limit<T>(
         &self,
-        step: &str,
+        step: Step,
         request: impl Future<Output = T> + Send,
     ) -> Result<T, CutoverError> {
         let report = |progress| self.report(progress);
-        within_deadline(&*self.clock, self.time, step, report, Box::pin(request)).await
+        within_deadline(&*self.clock, self.time, &step.to_string(), report, Box::pin(request)).await
     }
 
     fn report(&self, progress: Progress) {
@@ -524,10 +543,10 @@ impl RecordingJournal {
         let Some(deployment) = &self.source else { return Ok(()) };
         let amqp = Amqp::new(deployment)?;
         // A step that needs the management API reports its failure.
-        let Ok(Ok(export)) = self.deadline.limit(MANAGEMENT, amqp.export()).await else {
+        let Ok(Ok(export)) = self.deadline.limit(Step::Management, amqp.export()).await else {
             return Ok(());
         };
-        self.deadline.limit(MANAGEMENT, amqp.record_change(&export)).await?
+        self.deadline.limit(Step::Management, amqp.record_change(&export)).await?
     }
 }
 
@@ -550,7 +569,7 @@ struct Session {
     connections: Vec<Connection>,
     deadline: Deadline,
     /// The attempt to connect that the deadline has ended. If it ended both, that of the source.
-    given_up: Option<&'static str>,
+    given_up: Option<Step>,
 }
 
 impl Session {
@@ -559,7 +578,7 @@ impl Session {
         match (result, self.given_up) {
             // The step has failed for lack of that connection.
             (Err(CutoverError::Broker { .. }), Some(step)) => {
-                Err(CutoverError::TimedOut { step: step.to_owned() }.into())
+                Err(CutoverError::TimedOut { step: step.to_string() }.into())
             }
             (result, _) => Ok(result?),
         }
@@ -580,7 +599,7 @@ fn clients(deployment: &Deployment) -> Result<Arc<dyn ClientDirectory>> {
 async fn hosts(deployment: &Deployment, deadline: &Deadline) -> Option<Arc<dyn Hosts>> {
     let controller = deployment.project.controller();
     let is_needed = deployment.has_hosts()
-        || deadline.limit(CONTROLLER, controller.is_running()).await.unwrap_or(true);
+        || deadline.limit(Step::Controller, controller.is_running()).await.unwrap_or(true);
     (deployment.is_on_amqp() && is_needed).then(|| Arc::new(controller) as _)
 }
 

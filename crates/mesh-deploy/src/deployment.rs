@@ -11,14 +11,15 @@ use mesh_core::credential::{BrokerUrl, LegacyModules, Protocol, ServerAddress, S
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_core::port::Connection;
-use mesh_cutover::Phase;
+use mesh_cutover::{FileCredentials, Phase};
 use mesh_manifest::{AmqpBroker, BrokerTrust, Bus};
 use mesh_policy::compose::User;
 use mesh_transport_nats::CredentialProvider;
 
+use crate::broker::activation::Activation;
 use crate::broker::adopted::Adopted;
 use crate::broker::own;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::files::MeshFiles;
 use crate::project::{BrokerKind, Project, never_applied};
 use crate::{connect, tls};
@@ -188,6 +189,33 @@ impl Deployment {
     pub(crate) fn brokers(&self) -> Vec<BrokerKind> {
         let amqp = self.is_on_amqp().then_some(BrokerKind::Amqp);
         amqp.into_iter().chain(self.has_nats().then_some(BrokerKind::Nats)).collect()
+    }
+
+    /// Disregards a stopped target until the first `arm`, because nobody has its credentials yet.
+    pub(crate) fn discount_unused(&self, broker: BrokerKind, activation: Activation) -> Activation {
+        let is_unused = broker != self.primary && !self.project.was_armed();
+        if is_unused && activation == Activation::NoServer { Activation::Live } else { activation }
+    }
+
+    /// Returns the files through which a cutover reaches the users.
+    pub(crate) fn cutover_credentials(&self) -> FileCredentials {
+        let project = &self.project;
+        let target = project.target_credentials_dir();
+        FileCredentials::new(&self.credentials_dir(), &target, &project.cutover_dir())
+            .with_store(project.store_dir(BrokerKind::Nats))
+    }
+
+    /// Passes the new secrets of `accounts` on to the files of a cutover, if one is under way.
+    pub(crate) fn refresh_cutover_credentials(&self, accounts: &[Account]) -> Result<()> {
+        let files = self.cutover_credentials();
+        let users = accounts.iter().filter(|it| it.name == it.principal.amqp_user());
+        users.filter(|_| self.is_on_amqp()).try_for_each(|account| {
+            files.refresh(&account.principal).map_err(|error| {
+                let message =
+                    format!("cannot update the `.move` file of {}: {error}", account.name);
+                Error::new(ErrorKind::Storage, message, "run this command again")
+            })
+        })
     }
 
     /// Returns the broker that carries the events.

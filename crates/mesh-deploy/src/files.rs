@@ -230,8 +230,12 @@ impl MeshFiles {
         has_same_manifests && key(&self.file) == key(&other.file)
     }
 
-    /// Fails, as `mesh check` does, if a manifest is invalid or the files contradict each other.
-    pub(crate) fn require_valid(&self) -> Result<()> {
+    /// Checks the files as `mesh check` does.
+    ///
+    /// # Errors
+    /// [`Invalid`](crate::ErrorKind::Invalid) if a manifest is invalid or unreadable, or the files
+    /// contradict each other.
+    pub fn require_valid(&self) -> Result<()> {
         let mut errors = self.manifest_errors();
         if errors.is_empty() {
             // Composing tolerates errors between files, such as a call to an unknown tool.

@@ -21,6 +21,7 @@ pub mod host;
 #[doc(hidden)]
 pub mod inspection;
 mod issued;
+mod keys;
 mod modes;
 mod nodes;
 mod plan;
@@ -51,6 +52,7 @@ pub use cutover::Cutover;
 pub use error::{Error, ErrorKind, Result, error_chain};
 pub use event::{Event, MemberDir, NodeOutcome, Step};
 pub use files::{MESH_FILE, MeshFiles, find_mesh_file};
+pub use keys::Key;
 pub use mesh_admin::dead_letters;
 pub use mesh_admin::secrets::Recipient;
 pub use mesh_control::controller::NewBuild;

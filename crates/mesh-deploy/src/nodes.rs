@@ -51,8 +51,7 @@ impl Project {
     /// Returns a single-use token that is valid for `lifetime`. It replaces the node's earlier ones.
     ///
     /// # Errors
-    /// Fails on RabbitMQ, with JWT accounts, during a cutover, without a running controller, or for
-    /// an unknown node.
+    /// Fails on RabbitMQ, with JWT accounts, without a running controller, or for an unknown node.
     pub async fn enrolment_token(
         &self,
         node: &NodeName,
@@ -95,10 +94,11 @@ impl Project {
         Ok(Admission { token, lockout })
     }
 
-    /// Registers a node by its public keys. This works on every broker, and can be repeated.
+    /// Registers a node by its public keys. This works on every broker and during a cutover, and can
+    /// be repeated.
     ///
     /// # Errors
-    /// Fails during a cutover, without a running controller, or for an unknown node.
+    /// Fails without a running controller, or for an unknown node.
     pub async fn add_node(
         &self,
         node: &NodeName,
@@ -140,7 +140,6 @@ impl Project {
     }
 
     async fn deployment_with(&self, node: &NodeName) -> Result<Deployment> {
-        self.refuse_during_cutover("enrol a node")?;
         let deployment = self.applied_deployment()?;
         if !deployment.files.file().nodes.contains(node) {
             let hint = "add it to `nodes` in the mesh file, and run `mesh apply`";
@@ -200,7 +199,9 @@ impl Project {
     async fn reissue_node(&self, node: &NodeName) -> Result<Activation> {
         let mut stores = Stores::lock(self, PURPOSE).await?;
         let deployment = self.applied_deployment()?;
-        let mut activation = Activation::default();
+        let _cutover = deployment.is_on_amqp().then(|| self.hold_cutover()).transpose()?;
+        let mut activation = Activation::Live;
+        let mut reissued = Vec::new();
         for broker in deployment.brokers() {
             let store = stores.get(broker)?;
             let logins = users_on(node, store);
@@ -217,8 +218,11 @@ impl Project {
             {
                 store.remove(login)?;
             }
-            activation.merge(accounts::sync(&deployment, broker, &mut stores).await?.activation);
+            let synced = accounts::sync(&deployment, broker, &mut stores).await?;
+            activation.merge(deployment.discount_unused(broker, synced.activation));
+            reissued = accounts;
         }
+        deployment.refresh_cutover_credentials(&reissued)?;
         activation.require_quorum()
     }
 

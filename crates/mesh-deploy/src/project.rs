@@ -24,6 +24,7 @@ use crate::files::{MeshFiles, Sources, find_mesh_file, read_text};
 
 /// The format of the state directory.
 pub(crate) const FORMAT: Format = Format(2);
+pub(crate) const AUDIT_LOG: &str = "audit.jsonl";
 
 /// A mesh file and the state directory beside it. Clones are cheap, and other processes may use the
 /// same directory concurrently.
@@ -32,6 +33,7 @@ pub(crate) const FORMAT: Format = Format(2);
 /// mesh.toml
 /// .mesh/              mode 700, and ignored by Git
 ///   applied.json      the mesh files as last applied
+///   audit.jsonl       the commands that have changed the mesh, which the `mesh` command records
 ///   bus/              the configuration, certificate and streams of the mesh's own NATS server
 ///   controller/       the controller's database and admin socket
 ///   credentials/      one file per user, for the broker in use
@@ -72,7 +74,7 @@ impl Project {
     /// Fails if `dir` has other files, because a restore would replace everything in it.
     pub fn with_state_dir(self, dir: impl Into<PathBuf>) -> Result<Self> {
         // These can exist before the first `apply`.
-        const EXPECTED: [&str; 4] = ["bus", "host", "lost+found", "management.json"];
+        const EXPECTED: [&str; 5] = [AUDIT_LOG, "bus", "host", "lost+found", "management.json"];
         let state_dir = dir.into();
         let entries = fs::read_dir(&state_dir).into_iter().flatten().flatten();
         let mut names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -112,13 +114,6 @@ impl Project {
         &self.mesh_file
     }
 
-    /// Returns whether the state directory describes a mesh. That of a fresh checkout is missing, or
-    /// has only RabbitMQ's login.
-    #[must_use]
-    pub fn has_state(&self) -> bool {
-        self.applied_file().exists() || self.default_credentials_dir().exists()
-    }
-
     /// Returns the path of the file with the login of RabbitMQ's administrator. See
     /// `docs/guides/rabbitmq.md`.
     #[must_use]
@@ -142,6 +137,13 @@ impl Project {
     #[must_use]
     pub fn state_dir(&self) -> PathBuf {
         self.state_dir.clone()
+    }
+
+    /// Returns the path of the log of changes, to which the caller of an operation appends. Returns
+    /// `None` if the state has another format, which must stay untouched.
+    #[must_use]
+    pub fn audit_log(&self) -> Option<PathBuf> {
+        check_format(&self.state_dir).is_ok().then(|| self.state_dir.join(AUDIT_LOG))
     }
 
     pub(crate) fn applied_file(&self) -> PathBuf {
@@ -237,9 +239,20 @@ impl Project {
     /// # Errors
     /// Fails if the journal is unreadable.
     pub fn cutover_phase(&self) -> Result<Phase> {
-        FileJournal::phase(&self.cutover_dir()).map_err(|error| {
-            let hint = "do not delete the journal; the state of the cutover is unknown without it";
-            Error::new(ErrorKind::Storage, error, hint).at(self.cutover_dir())
+        FileJournal::phase(&self.cutover_dir()).map_err(|error| self.unreadable_journal(&error))
+    }
+
+    pub(crate) fn unreadable_journal(&self, error: &impl fmt::Display) -> Error {
+        let hint = "do not delete the journal; the state of the cutover is unknown without it";
+        Error::new(ErrorKind::Storage, error, hint).at(self.cutover_dir())
+    }
+
+    /// Keeps every command of a cutover from running until the result is dropped.
+    pub(crate) fn hold_cutover(&self) -> Result<FileJournal> {
+        FileJournal::lock(&self.cutover_dir()).map_err(|error| {
+            let hint =
+                "run this command again afterwards; a cutover command can be interrupted safely";
+            Error::refused(error, hint)
         })
     }
 
@@ -248,7 +261,7 @@ impl Project {
         self.cutover_dir().join("journal.json").exists()
     }
 
-    /// Fails during a cutover, which depends on unchanged accounts, credentials and consumers.
+    /// Fails during a cutover, which depends on unchanged permissions, addresses and consumers.
     pub(crate) fn refuse_during_cutover(&self, action: &str) -> Result<()> {
         if self.cutover_phase()?.is_active() { Err(frozen(action)) } else { Ok(()) }
     }

@@ -9,12 +9,13 @@
 //!
 //! Other commands refuse a directory that has `restoring`. Repeating the restore completes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mesh_admin::atomic_write;
 use mesh_admin::cluster::term_file;
 use mesh_admin::history::History;
 use mesh_admin::secrets::{StoredVerifier, prepare_dir};
@@ -33,13 +34,15 @@ use crate::broker::own;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::{MeshFiles, Sources};
-use crate::project::{BrokerKind, FORMAT, Project, check_format, lock_process, now, remove};
+use crate::project::{
+    AUDIT_LOG, BrokerKind, FORMAT, Project, check_format, lock_process, now, remove,
+};
 use crate::{target, tls};
 
 const STAGING: &str = "restoring";
 
 /// What stays in place besides the data, if it exists.
-const KEPT: [&str; 8] = [
+const KEPT: [&str; 9] = [
     "format",
     ".gitignore",
     // The restore holds these locks.
@@ -51,6 +54,8 @@ const KEPT: [&str; 8] = [
     "mesh-accounts.json",
     // The administrator's password does not go back with the mesh.
     "management.json",
+    // Neither does the record of what has happened since.
+    AUDIT_LOG,
 ];
 
 /// The result of [`Project::restore_backup`].
@@ -138,7 +143,7 @@ impl Project {
     }
 
     /// Fails if a process uses the state directory.
-    fn lock_processes(&self) -> Result<Vec<File>> {
+    pub(crate) fn lock_processes(&self) -> Result<Vec<File>> {
         let processes = [
             (self.state_dir(), "`mesh up`"),
             (self.controller_dir(), "a controller"),
@@ -185,6 +190,7 @@ impl Project {
         let replaced = outgoing.with_file_name(now().as_millis().to_string());
         fs::rename(&outgoing, &replaced).map_err(Error::io(&replaced))?;
 
+        merge_audit_logs(&staging, &state)?;
         move_in(&staging, &state)?;
         Ok(had_state.then_some(replaced))
     }
@@ -269,6 +275,17 @@ fn read_backup(dir: &Path) -> Result<MeshFiles> {
     let sources = json.and_then(|json| serde_json::from_slice::<Sources>(&json).ok());
     let hint = "pass a directory that `mesh controller backup` has created";
     sources.ok_or_else(|| Error::invalid("not a backup", hint).at(dir))?.parse()
+}
+
+/// Puts the lines that only the backup's audit log has before those of the state directory's.
+fn merge_audit_logs(backup: &Path, state: &Path) -> Result<()> {
+    let read = |dir: &Path| fs::read(dir.join(AUDIT_LOG)).unwrap_or_default();
+    let (old, current) = (read(backup), read(state));
+    let lines = |log| <[u8]>::split_inclusive(log, |byte| *byte == b'\n');
+    let known: HashSet<_> = lines(&current).collect();
+    let merged = Vec::from_iter(lines(&old).filter(|it| !known.contains(it)).chain([&*current]));
+    let path = state.join(AUDIT_LOG);
+    atomic_write::write(&path, &merged.concat(), 0o600).map_err(Error::io(&path))
 }
 
 /// Moves the entries of `from` to the new directory `to`, except for the canonical paths in `kept`.

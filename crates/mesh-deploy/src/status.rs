@@ -4,14 +4,18 @@ mod metrics;
 mod servers;
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use mesh_admin::adoption::{ManagedAccounts, check_idle};
 use mesh_admin::genesis::{
     self, Alarm, AlarmKind as Kind, FloorFile, ONE_ACCOUNT_WARNING, Severity, SkippedCheck,
 };
-use mesh_control::controller::{self, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus};
+use mesh_admin::secrets::SecretStore;
+use mesh_control::controller::{
+    self, ModuleStatus, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus,
+};
+use mesh_control::messages::ModuleState;
 use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, QueueInfo};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName, is_lavinmq};
@@ -24,7 +28,7 @@ pub(crate) use self::metrics::TIMEOUT;
 pub use self::metrics::export_status;
 pub use self::servers::{Member, Server};
 use crate::broker::adopted::{Adopted, Progress};
-use crate::broker::amqp::{Amqp, Export, LAVINMQ_WARNING, api_error};
+use crate::broker::amqp::{Amqp, Export, LAVINMQ_HINT, LAVINMQ_WARNING, api_error};
 use crate::broker::{self, queues};
 use crate::change::Change;
 use crate::deployment::{Account, Deployment};
@@ -61,14 +65,6 @@ pub struct Status {
     pub certificate: Option<String>,
     /// A description of the cutover that is under way.
     pub cutover: Option<String>,
-    /// A warning about an unsafe account layout.
-    pub warning: Option<String>,
-    /// A warning about permissions that the broker cannot enforce.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub unenforced: Option<String>,
-    /// What could not be checked, because some members of an adopted cluster were unreachable.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub unverified: Option<String>,
 }
 
 /// Describes a standalone bus, which has no mesh file, managed server or controller.
@@ -85,9 +81,6 @@ impl From<genesis::Status> for Status {
             unapplied: false,
             certificate: None,
             cutover: None,
-            warning: None,
-            unenforced: None,
-            unverified: None,
         }
     }
 }
@@ -161,7 +154,6 @@ impl Project {
         if scope == Scope::Audit {
             alarms.extend(rotation_alarms(&deployment)?);
         }
-        let mut unverified = None;
         if let Some(server) = Adopted::new(&deployment) {
             // No events depend on the idle target of a cutover.
             let outage =
@@ -169,7 +161,14 @@ impl Project {
             if scope == Scope::Audit {
                 alarms.extend(adoption_alarms(&server, outage).await);
                 // A failure to connect has just become an alarm.
-                unverified = server.unreached_members().await.unwrap_or_default();
+                let unreached = server.unreached_members().await.unwrap_or_default();
+                alarms.extend(unreached.map(|part| {
+                    Alarm::new(
+                        Kind::Notice,
+                        format!("not checked: {part}"),
+                        "see docs/reference/adoption.md",
+                    )
+                }));
             } else if broker == BrokerKind::Nats
                 && let Err(error) = server.check_one_member().await
             {
@@ -211,25 +210,22 @@ impl Project {
         if controller.is_ok() || broker == BrokerKind::Nats || deployment.has_hosts() {
             alarms.extend(controller_alarms(&controller));
         }
+        if deployment.has_nats() && deployment.bus().isolation == Isolation::OneAccount {
+            alarms.push(Alarm::new(Kind::Notice, ONE_ACCOUNT_WARNING, "see docs/security.md"));
+        }
+        if bus.broker.as_deref().is_some_and(is_lavinmq) {
+            alarms.push(Alarm::new(Kind::Notice, LAVINMQ_WARNING, LAVINMQ_HINT));
+        }
         bus.alarms.splice(..0, alarms);
-        let is_one_account =
-            deployment.has_nats() && deployment.bus().isolation == Isolation::OneAccount;
         Ok(Status {
             server,
             members,
             controller: controller.ok(),
-            unenforced: bus
-                .broker
-                .as_deref()
-                .is_some_and(is_lavinmq)
-                .then(|| LAVINMQ_WARNING.to_owned()),
-            unverified,
             leftovers,
             unapplied: self.differs_from(&deployment.files),
             certificate: tls::pending_step(&self.bus_dir(), &deployment.bus().tls)
                 .map(str::to_owned),
             cutover: self.cutover_note(),
-            warning: is_one_account.then(|| ONE_ACCOUNT_WARNING.to_owned()),
             ..bus.into()
         })
     }
@@ -465,17 +461,18 @@ async fn target_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
 
 /// After an interrupted rotation, the broker may expect a secret that the user does not have.
 fn rotation_alarms(deployment: &Deployment) -> Result<Vec<Alarm>> {
-    let mut alarms = Vec::new();
-    for Account { name, login, .. } in deployment.accounts(deployment.primary) {
-        if deployment.secret(login.as_str())?.is_some_and(|record| record.document.is_some()) {
-            alarms.push(Alarm::new(
-                Kind::Configuration,
-                format!("the rotation of {name} is unfinished"),
-                format!("run `mesh credential rotate {name}`"),
-            ));
+    let mut names = BTreeSet::new();
+    for broker in deployment.brokers() {
+        for Account { name, login, .. } in deployment.accounts(broker) {
+            let record = SecretStore::read_record(&deployment.project.store_dir(broker), &login)?;
+            names.extend(record.and_then(|record| record.document).map(|_| name));
         }
     }
-    Ok(alarms)
+    let alarm = |name| {
+        let message = format!("the rotation of {name} is unfinished");
+        Alarm::new(Kind::Configuration, message, format!("run `mesh credential rotate {name}`"))
+    };
+    Ok(names.into_iter().map(alarm).collect())
 }
 
 /// Checks an adopted server's accounts, its members, and the modules' path to the streams. `outage`
@@ -504,7 +501,7 @@ fn controller_alarms(status: &Result<controller::Status>) -> Vec<Alarm> {
             let own =
                 status.warnings.iter().map(|warning| Alarm::new(Kind::Controller, warning, hint));
             let releases = status.releases.iter().filter_map(release_alarm);
-            own.chain(releases).chain(status.nodes.iter().filter_map(node_alarm)).collect()
+            own.chain(releases).chain(status.nodes.iter().flat_map(node_alarms)).collect()
         }
         Err(error) => vec![Alarm::new(Kind::Controller, &error.message, &error.hint)],
     }
@@ -525,7 +522,8 @@ fn release_alarm(release: &ReleaseStatus) -> Option<Alarm> {
     )
 }
 
-fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
+/// Returns an alarm for each module that has failed, or else at most one for the node.
+fn node_alarms(node: &NodeStatus) -> Vec<Alarm> {
     let name = &node.name;
     let detail = node.detail.as_deref().unwrap_or("no reason was reported");
     let alarm = match node.state {
@@ -539,14 +537,25 @@ fn node_alarm(node: &NodeStatus) -> Option<Alarm> {
             format!("node {name} is quiet: its host sends no heartbeats"),
             format!("start `mesh up --join` there, or use `mesh node token {name} --replace`"),
         ),
+        NodeState::Failed if node.has_failed_modules => {
+            return node.modules.iter().filter_map(|module| module_alarm(node, module)).collect();
+        }
         NodeState::Failed => Alarm::new(
             Kind::Node,
             format!("node {name} has failed: {detail}"),
-            "see `mesh logs MODULE` and the log of its host",
+            "see the log of its host",
         ),
-        _ => return None,
+        NodeState::NotEnrolled | NodeState::Pending | NodeState::Complete => return Vec::new(),
     };
-    Some(alarm.about(name))
+    vec![alarm.about(name)]
+}
+
+fn module_alarm(node: &NodeStatus, module: &ModuleStatus) -> Option<Alarm> {
+    let name = format!("{}.{}", node.name, module.name);
+    let cause = module.error.as_deref().unwrap_or("no reason was reported");
+    let hint = format!("see `mesh logs {} --node {}`", module.name, node.name);
+    let alarm = Alarm::new(Kind::Node, format!("module {name} has failed: {cause}"), hint);
+    (module.state == Some(ModuleState::Failed)).then(|| alarm.about(name))
 }
 
 #[cfg(test)]

@@ -373,6 +373,9 @@ pub struct Membership {
     pub node: NodeName,
     /// The host's credential.
     pub credential: Sealed,
+    /// The host's `.move` file, during a cutover. After the switch, it needs that to receive anything.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub staged: Option<Sealed>,
     /// The key that signs declarations and build requests.
     pub controller_key: VerifyingKey,
 }

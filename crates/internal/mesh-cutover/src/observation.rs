@@ -8,6 +8,8 @@ use crate::{ConsumerPhase, Phase, Record, User, UserState, WaitingKind};
 
 pub(crate) const STOP: &str = "cannot change brokers while it runs; stop it and repeat the command";
 const START: &str = "is stopped; its credential file has changed, so start it with the current one";
+const REVOKED: &str =
+    "has a backlog, but is revoked; give it a new secret with `mesh credential rotate`";
 
 /// A condition, as a sentence without the user's name.
 type Condition = (WaitingKind, String);
@@ -242,6 +244,7 @@ impl<'a> Observation<'a> {
                 (Fence, "may publish on the source again; repeat `switch`")
             }
             _ if !record.stopped && !restarts => return None,
+            UserState::Offline if has_backlog && self.restrictions.is_none() => (Start, REVOKED),
             UserState::Offline if has_backlog => (
                 Start,
                 "has a backlog on the source; start it, or end the cutover with `finish --abandon`",
@@ -287,6 +290,9 @@ impl<'a> Observation<'a> {
 
         let restarts = record.restart_only.contains(&self.user.name);
         let (kind, text) = match self.target.filter(|state| state.backlog() > 0) {
+            Some(_) if self.state == UserState::Offline && self.restrictions.is_none() => {
+                (Start, REVOKED)
+            }
             Some(_) if self.state == UserState::Offline => {
                 (Start, "has a backlog on the target; start it")
             }

@@ -434,7 +434,7 @@ fn summarise(record: &Record, users: &[Observation<'_>], target_address: &str) -
         let loses_access = seen.restrictions.is_some() && !record.staged.contains(&user);
         if is_person && loses_access && record.phase.is_active() {
             let message = format!(
-                "{user} has no target credential and loses access at `finish`; see `mesh operator issue`"
+                "{user} has no `.move` file, and needs the new credential that `finish` writes"
             );
             status.warnings.push(Finding::new("missing-credential", message));
         }

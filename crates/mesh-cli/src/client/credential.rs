@@ -5,17 +5,61 @@ use std::path::{self, Path, PathBuf};
 
 use mesh_admin::secrets::{Identity, decrypt};
 use mesh_core::credential::Credential;
+use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_deploy::connect;
 use mesh_sdk::{CredentialProvider, Endpoint};
 use mesh_transport_util::{credential_error, read_credential_file};
 use serde::{Deserialize, Serialize};
 
-use crate::shell::secret_file::read_identity;
+use crate::shell::secret_file::{read_identity, warn_if_exposed};
 use crate::shell::{Failure, input};
 
 /// How an armoured and a binary age file start.
 const AGE_PREFIXES: [&[u8]; 2] = [b"-----BEGIN AGE ", b"age-encryption.org/"];
+
+/// The kind of credential that a command needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Person,
+    Module,
+}
+
+impl Role {
+    pub(crate) fn accepts(self, principal: &Principal) -> bool {
+        match self {
+            Self::Person => matches!(principal, Principal::Person { .. }),
+            Self::Module => matches!(principal, Principal::Module { .. }),
+        }
+    }
+
+    /// Checks that the files hold a usable credential of this kind.
+    pub(crate) fn check(self, files: &CredentialFiles) -> Result<(), Failure> {
+        let principal = files.read()?.principal().clone();
+        if !self.accepts(&principal) {
+            return Err(self.mismatch(&principal).with_location(files.credential.display()));
+        }
+        if !files.is_sealed() {
+            warn_if_exposed(&files.credential);
+        }
+        Ok(())
+    }
+
+    pub(super) fn mismatch(self, found: &Principal) -> Failure {
+        Failure::new(format!("this command cannot use the credential of {found}"), self.hint())
+    }
+
+    pub(crate) fn hint(self) -> &'static str {
+        match self {
+            Self::Person => {
+                "pass a person's credential, from `mesh operator issue`, with --credential or --context"
+            }
+            Self::Module => {
+                "pass a module's credential, such as .mesh/credentials/NODE.MODULE.json, to --credential"
+            }
+        }
+    }
+}
 
 /// The paths of a credential and its key. Both files are read again for every connection attempt.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -77,7 +121,7 @@ impl CredentialFiles {
         connection.map_err(|error| connect::explain(&error, &self.credential).into())
     }
 
-    pub(super) fn is_sealed(&self) -> bool {
+    fn is_sealed(&self) -> bool {
         read_credential_file(&self.credential).is_ok_and(|bytes| is_age_file(&bytes))
     }
 }

@@ -4,12 +4,11 @@ mod contexts;
 mod credential;
 mod error;
 mod input;
-mod select;
 
 use std::time::Duration;
 
 pub(crate) use contexts::Contexts;
-pub(crate) use credential::CredentialFiles;
+pub(crate) use credential::{CredentialFiles, Role};
 pub(crate) use error::{CallError, CallErrorKind};
 pub(crate) use input::JsonInput;
 use mesh_core::catalog::{
@@ -20,7 +19,6 @@ use mesh_core::name::PersonName;
 use mesh_core::port::Connection;
 use mesh_core::tool::ToolRef;
 use mesh_sdk::{Broker, RequestError, RequestOnly, ToolRequest};
-pub(crate) use select::{ClientArgs, Role};
 use serde_json::value::RawValue;
 
 /// The timeout of a call to a tool whose catalogue entry is unknown.

@@ -13,7 +13,10 @@ use crate::args::{MeshArgs, TimeoutArgs};
 use crate::runtime;
 use crate::shell::style::{ERROR, GOOD, HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
-use crate::view::changes::{describe_backlog, write_change, write_issued, write_unconfirmed};
+use crate::view::changes::{
+    RUNNING_ELSEWHERE, describe_backlog, write_change, write_issued, write_unconfirmed,
+    write_unverified,
+};
 use crate::view::permissions;
 
 const AFTER_HELP: &str = "\
@@ -69,6 +72,9 @@ fn parse_setting(text: &str) -> Result<Approval, &'static str> {
 /// Ctrl-C keeps its default action, which also interrupts the prompt.
 pub(crate) fn run(args: &Apply, shell: &mut Shell) -> Result<Exit, Failure> {
     let project = args.mesh.project(shell)?.with_timeout(args.wait.timeout);
+    if !args.dry_run {
+        shell.audit(&project);
+    }
     let mut approvals = args.accept.clone();
     approvals.extend(args.prune.then_some(Approval::Prune));
 
@@ -210,9 +216,7 @@ impl fmt::Display for Output<'_> {
                 }
             }
         }
-        for part in &applied.unverified {
-            writeln!(f, "{WARNING}not verified{WARNING:#}: {part}")?;
-        }
+        write_unverified(f, &applied.unverified)?;
         write_unconfirmed(f, &applied.activation)?;
         self.write_outcome(f)
     }
@@ -228,7 +232,10 @@ impl Output<'_> {
             Outcome::Live => {
                 (GOOD, "applied", "existing queues keep their arguments; --json lists them")
             }
-            Outcome::Saved => (WARNING, "saved", "the bus is not running; start it with `mesh up`"),
+            Outcome::Saved => {
+                let detail = "no server has confirmed the changes; start the bus with `mesh up`";
+                return writeln!(f, "{WARNING}saved{WARNING:#}: {detail}; {RUNNING_ELSEWHERE}");
+            }
             Outcome::AwaitingMembers => {
                 (WARNING, "saved", "`mesh up` continues when the three members are running")
             }

@@ -54,7 +54,7 @@ enum Command {
 pub(crate) fn run(args: &BuildArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     match &args.command {
         Command::Submit { source, revision, note, manifest, no_wait, mesh } => {
-            let client = mesh.project(shell)?.controller();
+            let client = mesh.project_to_change(shell)?.controller();
             let source = source.clone();
             let revision = revision.clone();
             let reason = note.clone().unwrap_or_default();

@@ -1,5 +1,6 @@
 //! `mesh console`.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use clap::Args;
@@ -27,6 +28,10 @@ pub(crate) struct ConsoleArgs {
     /// The port to listen on. Default: a free one.
     #[arg(long)]
     port: Option<u16>,
+    /// Listen on every address, so that a container can publish the port. The console has no TLS, so
+    /// publish it only on the machine's 127.0.0.1.
+    #[arg(long, requires = "port")]
+    in_container: bool,
     #[command(flatten)]
     source: SourceArgs,
 }
@@ -42,12 +47,13 @@ pub(crate) fn run(args: &ConsoleArgs, shell: &mut Shell) -> Result<Exit, Failure
         other => other,
     };
     let options = match &source {
-        Source::Direct(bus) => args.source.bus.to_shell_words(bus),
+        Source::Direct(bus) => args.source.to_shell_words(bus),
         Source::Remote(_) => String::new(),
     };
     let snapshot = async || Snapshot { options: options.clone(), ..read(&source).await };
+    let ip = if args.in_container { Ipv4Addr::UNSPECIFIED } else { Ipv4Addr::LOCALHOST };
     until_interrupted(async {
-        let console = Console::listen(args.port.unwrap_or(0), shell).await?;
+        let console = Console::listen(ip, args.port.unwrap_or(0), shell).await?;
         console.serve(snapshot, async || preview(&source).await).await
     })
 }

@@ -9,9 +9,10 @@ use mesh_core::name::{ModuleName, NameError};
 use mesh_core::port::Capability;
 use serde::Serialize;
 
+use crate::client::Role;
 use crate::runtime::until_interrupted;
+use crate::select::{Options, Selected, UrlArgs};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
-use crate::standalone::UrlArgs;
 
 /// Remove what a service that runs with MESH_URL no longer consumes.
 #[derive(Debug, Args)]
@@ -51,8 +52,12 @@ fn parse_module(text: &str) -> Result<ModuleName, NameError> {
 
 pub(crate) fn run(args: &ConsumerArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let Command::Remove(Remove { module, pattern, keep, force, url }) = &args.command;
-    let hint = "pass --url; with a mesh file, edit the manifests and run `mesh apply --prune`";
-    let bus = url.select(None, shell)?.ok_or_else(|| Failure::new("no broker selected", hint))?;
+    let options = Options { url: Some(url), ..Options::default() };
+    let Selected::Url(bus) = options.select(Role::Person, shell)? else {
+        let hint =
+            "edit the manifests and run `mesh apply --prune`; for a standalone bus, pass --url";
+        return Err(Failure::new("this mesh has a mesh file, which lists its consumers", hint));
+    };
     let discard = if *force { Discard::Allow } else { Discard::Refuse };
     until_interrupted(bus.with_controller(async |controller| {
         match pattern {

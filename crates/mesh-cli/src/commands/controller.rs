@@ -53,6 +53,7 @@ pub(crate) fn run(args: &Controller, shell: &mut Shell) -> Result<Exit, Failure>
             shell.print(&Saved { dir: dir.clone() }).map(|()| Exit::Success)
         }
         Command::Restore { dir } => {
+            shell.audit(&project);
             let restored = block_on(project.restore_backup(dir))?;
             shell.print(&Restored(restored)).map(|()| Exit::Success)
         }

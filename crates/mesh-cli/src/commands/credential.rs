@@ -3,12 +3,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use mesh_admin::secrets::{Overwrite, StoreError, decrypt, write_private};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::NodeName;
 use mesh_core::text::Printable;
-use mesh_deploy::{CredentialInfo, CredentialList, Users};
+use mesh_deploy::{CredentialInfo, CredentialList, Key, Users};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, RecipientArgs, TimeoutArgs};
@@ -36,18 +36,23 @@ enum Command {
     /// Replace the secrets of users, and the files that they read.
     ///
     /// Clients that use an old secret are disconnected, and reconnect with the new file. Hosts pass
-    /// it on to their modules. If the broker does not confirm the change, the old secrets stay valid.
-    /// A revoked user who is named explicitly is reactivated.
+    /// it on to their modules. A revoked user who is named explicitly is reactivated. The old
+    /// secrets may still work unless the exit code is 0, which needs every server's confirmation.
+    #[command(mut_group("selection", |group| group.arg("key")))]
     Rotate {
         #[command(flatten)]
         users: UserArgs,
+        /// Replace a leaked key instead, while `mesh up` is stopped. The other machines still trust
+        /// the old one, so this exits with 1. See docs/guides/leaked-keys.md.
+        #[arg(long, conflicts_with = "recipient")]
+        key: Option<KeyArg>,
         #[command(flatten)]
         recipients: RecipientArgs,
     },
     /// Revoke credentials and close their connections.
     ///
     /// The users stay revoked until `restore` or `rotate` names them. --node also revokes the node's
-    /// enrolment tokens. On a cluster, the exit code is 1 unless every member has confirmed.
+    /// enrolment tokens. The exit code is 0 only if every server has confirmed the change.
     Revoke(UserArgs),
     /// Reactivate the old credentials of revoked users.
     ///
@@ -68,6 +73,15 @@ struct UserArgs {
     node: Option<NodeName>,
 }
 
+#[derive(Debug, Clone, Copy, ValueEnum, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum KeyArg {
+    /// The key with which the controller signs what hosts run.
+    Signing,
+    /// The keys of a cluster's routes and admin ports.
+    Cluster,
+}
+
 impl UserArgs {
     fn select(&self) -> Users {
         self.node.clone().map_or_else(|| Users::Named(self.users.clone()), Users::OnNode)
@@ -83,14 +97,28 @@ pub(crate) fn run(args: &CredentialArgs, shell: &mut Shell) -> Result<Exit, Fail
 }
 
 async fn execute(args: &CredentialArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell).map(|project| project.with_timeout(args.wait.timeout));
+    let project = match args.command {
+        Command::List | Command::Open(_) => args.mesh.project(shell),
+        Command::Rotate { .. } | Command::Revoke(_) | Command::Restore(_) => {
+            args.mesh.project_to_change(shell)
+        }
+    };
+    let project = project.map(|project| project.with_timeout(args.wait.timeout));
     let (action, report) = match &args.command {
         Command::Open(args) => return open(args, shell),
         Command::List => {
             let list = project?.credentials().await?;
             return shell.print(&List(&list)).map(|()| Exit::success_if(list.corrupt.is_empty()));
         }
-        Command::Rotate { users, recipients } => {
+        &Command::Rotate { key: Some(key), .. } => {
+            let replaced = match key {
+                KeyArg::Signing => Key::Signing,
+                KeyArg::Cluster => Key::Cluster,
+            };
+            project?.replace_key(replaced).await?;
+            return shell.print(&ReplacedKey { key }).map(|()| Exit::Failed);
+        }
+        Command::Rotate { users, recipients, key: None } => {
             ("rotated", project?.rotate(&users.select(), &recipients.keys()?).await?)
         }
         Command::Revoke(users) => ("revoked", project?.revoke(&users.select()).await?),
@@ -102,6 +130,31 @@ async fn execute(args: &CredentialArgs, shell: &mut Shell) -> Result<Exit, Failu
     } else {
         removal_exit(&report.activation)
     })
+}
+
+#[derive(Debug, Serialize)]
+struct ReplacedKey {
+    key: KeyArg,
+}
+
+impl CommandOutput for ReplacedKey {
+    const SCHEMA: &'static str = "mesh.credential.key/1";
+}
+
+impl fmt::Display for ReplacedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let remaining = match self.key {
+            KeyArg::Signing => {
+                "hosts on other machines trust the old signing key; start `mesh up`, and enrol each \
+                 again with --replace"
+            }
+            KeyArg::Cluster => {
+                "the members trust the old keys; stop all three, copy their directories from \
+                 .mesh/bus/members again, and start them"
+            }
+        };
+        writeln!(f, "{WARNING}replaced only here{WARNING:#}: {remaining}")
+    }
 }
 
 #[derive(Debug, Serialize)]

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::net::Ipv4Addr;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -53,7 +54,7 @@ pub(crate) fn run(args: &Demo, shell: &mut Shell) -> Result<Exit, Failure> {
 
 /// Serves the console, and runs the simulation on a thread of its own once the page has opened.
 async fn present(shell: &mut Shell) -> Result<Exit, Failure> {
-    let console = Console::listen(0, shell).await?;
+    let console = Console::listen(Ipv4Addr::LOCALHOST, 0, shell).await?;
     let screen = Screen::new(None);
     let opened = Notify::new();
     let snapshot = async || {

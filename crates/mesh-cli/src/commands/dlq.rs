@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use mesh_admin::dead_letters::{self, Entry, Group, Groups, Refusal, ScanError, Selection};
 use mesh_admin::standalone;
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::event::EventPattern;
+use mesh_core::event::{EVENT_ID, EventPattern};
 use mesh_core::name::{ConsumerName, NameError};
 use mesh_core::port::{Clock as _, Connection, ErrorKind, Reason};
 use mesh_core::text::Printable;
@@ -154,6 +154,9 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
             return until_interrupted(execute(command, Store::Remote(&remote), &selection, shell));
         }
     };
+    if let Command::Replay(_) | Command::Drop(_) = command {
+        shell.audit(&project);
+    }
     let files = project.files()?;
     selection.consumer = selection.consumer.map(|name| inspection::resolve_consumer(&files, name));
     if matches!(command, Command::Replay(_)) {
@@ -354,6 +357,8 @@ struct Summary {
     time: Option<String>,
     consumer: Option<String>,
     event: Option<String>,
+    /// The ID that the publisher has given the event, and under which the module has logged it.
+    event_id: Option<String>,
     reason: &'static str,
     attempts: Option<u32>,
     error: Option<String>,
@@ -367,6 +372,7 @@ impl Summary {
             time: letter.map(|letter| letter.time.to_string()),
             consumer: letter.map(|letter| letter.consumer.display_name()),
             event: entry.event().map(str::to_owned),
+            event_id: entry.message.headers().value(EVENT_ID).map(str::to_owned),
             reason: entry.reason(),
             attempts: letter.and_then(|letter| letter.error.as_ref()).and_then(Reason::attempts),
             error: entry.error(),
@@ -374,13 +380,14 @@ impl Summary {
     }
 
     /// Returns the escaped text of each of [`COLUMNS`].
-    fn cells(&self) -> [String; 7] {
+    fn cells(&self) -> [String; 8] {
         let attempts = self.attempts.map(|attempts| attempts.to_string());
         let cells = [
             Some(self.id.as_str()),
             self.time.as_deref(),
             self.consumer.as_deref(),
             self.event.as_deref(),
+            self.event_id.as_deref(),
             Some(self.reason),
             attempts.as_deref(),
             self.error.as_deref(),
@@ -389,7 +396,8 @@ impl Summary {
     }
 }
 
-const COLUMNS: [&str; 7] = ["ID", "TIME", "CONSUMER", "EVENT", "REASON", "ATTEMPTS", "ERROR"];
+const COLUMNS: [&str; 8] =
+    ["ID", "TIME", "CONSUMER", "EVENT", "EVENT ID", "REASON", "ATTEMPTS", "ERROR"];
 
 #[derive(Debug, Serialize)]
 struct Listing {

@@ -11,7 +11,7 @@ use mesh_core::time::parse_duration;
 use mesh_deploy::{Admission, IfEnrolled};
 use serde::Serialize;
 
-use crate::args::{HostDirArgs, MeshArgs};
+use crate::args::{HostDirArgs, MeshArgs, TimeoutArgs};
 use crate::runtime::block_on;
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 use crate::view::changes::{CredentialChange, removal_exit};
@@ -22,6 +22,8 @@ use crate::view::nodes::Nodes;
 pub(crate) struct NodeArgs {
     #[command(flatten)]
     mesh: MeshArgs,
+    #[command(flatten)]
+    wait: TimeoutArgs,
     #[command(subcommand)]
     command: NodeCommand,
 }
@@ -72,7 +74,13 @@ impl JoiningNode {
 }
 
 pub(crate) fn run(args: &NodeArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell);
+    let project = match args.command {
+        NodeCommand::List | NodeCommand::Keygen(_) => args.mesh.project(shell),
+        NodeCommand::Token { .. } | NodeCommand::Add { .. } | NodeCommand::Remove { .. } => {
+            args.mesh.project_to_change(shell)
+        }
+    };
+    let project = project.map(|project| project.with_timeout(args.wait.timeout));
     match &args.command {
         NodeCommand::Token { node, expires } => print_admission(
             &block_on(project?.enrolment_token(&node.name, *expires, node.if_enrolled()))?,

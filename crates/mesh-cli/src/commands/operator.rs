@@ -55,7 +55,7 @@ struct Issue {
 }
 
 fn issue(args: &Issue, shell: &mut Shell) -> Result<Exit, Failure> {
-    let project = args.mesh.project(shell)?.with_timeout(args.wait.timeout);
+    let project = args.mesh.project_to_change(shell)?.with_timeout(args.wait.timeout);
     let report = block_on(project.issue(&args.person, &args.recipients.keys()?))?;
     shell.print(&CredentialChange { action: "issued", report: &report }).map(|()| Exit::Success)
 }

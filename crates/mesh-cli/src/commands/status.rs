@@ -156,9 +156,6 @@ impl fmt::Display for Output {
         let header = ["CONSUMER", "BACKLOG", "IN FLIGHT", "DEAD LETTERS", "SUBSCRIBER"];
         table::write(f, header, consumers.map(consumer_row))?;
         writeln!(f)?;
-        let streams = status.streams.iter().map(stream_row);
-        table::write(f, ["STREAM", "MESSAGES", "SIZE", "USED", "CONSUMERS"], streams)?;
-        writeln!(f)?;
 
         let letters = &status.dead_letters;
         if let Some(total) = letters.count {
@@ -169,24 +166,33 @@ impl fmt::Display for Output {
             let reason = &group.reason;
             writeln!(f, "  {consumer}, {reason}: {} since {}", group.count, group.oldest)?;
         }
-        self.write_findings(f)
+        self.write_findings(f)?;
+        writeln!(f)?;
+
+        let streams = status.streams.iter().map(stream_row);
+        table::write(f, ["STREAM", "MESSAGES", "SIZE", "USED", "CONSUMERS"], streams)?;
+        writeln!(f)?;
+        self.write_verdict(f)
     }
 }
 
 impl Output {
-    /// Writes what follows the tables: notes, alarms and the verdict.
+    /// Writes the alarms, the most severe first, and then the other notes.
     fn write_findings(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(mesh @ mesh_deploy::Status { server, bus: status, .. }) = self;
+        for Alarm { severity, message, hint, .. } in &status.alarms {
+            let (style, label) = match severity {
+                Severity::Info => (HINT, "note"),
+                Severity::Warning => (WARNING, "warning"),
+                Severity::Critical => (ERROR, "critical"),
+            };
+            writeln!(f, "{style}{label}{style:#}: {}", Printable(message))?;
+            writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
+        }
         mesh.leftovers.iter().try_for_each(|change| write_change(f, change, &[]))?;
         write_notes(f, &status.genesis)?;
-        for warning in mesh.warning.iter().chain(&mesh.unenforced) {
-            writeln!(f, "{WARNING}warning{WARNING:#}: {warning}")?;
-        }
         if let Some(Server { error: Some(error), live: Some(_), .. }) = server {
             writeln!(f, "{FAINT}not checked{FAINT:#}: monitoring port: {}", Printable(error))?;
-        }
-        if let Some(unverified) = &mesh.unverified {
-            writeln!(f, "{FAINT}not checked{FAINT:#}: {}", Printable(unverified))?;
         }
         for consumer in status.consumers.iter().filter(|it| is_progress_unknown(it)) {
             let name = consumer.consumer.display_name();
@@ -200,16 +206,11 @@ impl Output {
             writeln!(f, "{HINT}note{HINT:#}: the mesh files have changed; run `mesh apply`")?;
         }
         mesh.certificate.iter().try_for_each(|step| writeln!(f, "{HINT}note{HINT:#}: {step}"))?;
-        mesh.cutover.iter().try_for_each(|note| writeln!(f, "{HINT}note{HINT:#}: {note}"))?;
-        for Alarm { severity, message, hint, .. } in &status.alarms {
-            let (style, label) = match severity {
-                Severity::Info => (HINT, "note"),
-                Severity::Warning => (WARNING, "warning"),
-                Severity::Critical => (ERROR, "critical"),
-            };
-            writeln!(f, "{style}{label}{style:#}: {}", Printable(message))?;
-            writeln!(f, "  {HINT}hint{HINT:#}: {}", Printable(hint))?;
-        }
+        mesh.cutover.iter().try_for_each(|note| writeln!(f, "{HINT}note{HINT:#}: {note}"))
+    }
+
+    fn write_verdict(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(mesh @ mesh_deploy::Status { bus: status, .. }) = self;
         let from = |least| status.alarms.iter().filter(|it| it.severity >= least).count() as u64;
         let warnings = count(from(Severity::Warning), "warning");
         match from(Severity::Critical) {

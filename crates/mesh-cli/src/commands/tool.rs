@@ -10,25 +10,27 @@ use mesh_core::name::NameError;
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
 use mesh_core::tool::{ToolFailure, ToolRef};
+use mesh_deploy::Project;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
 use crate::client::{
-    CallError, CallErrorKind, Client, ClientArgs, DEFAULT_TIMEOUT, JsonInput, Role,
+    CallError, CallErrorKind, Client, CredentialFiles, DEFAULT_TIMEOUT, JsonInput, Role,
 };
 use crate::runtime::until_interrupted;
+use crate::select::{ClientArgs, Options, Selected, UrlArgs};
 use crate::shell::style::STRONG;
 use crate::shell::{CommandOutput, Exit, Failure, Shell, json, table};
-use crate::standalone::{Standalone, UrlArgs};
+use crate::standalone::{self, Standalone};
 
 /// How long `call` waits for the catalogue, which it can work without.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// List, describe and call the tools that you may use.
 ///
-/// Without a credential or a context, a command in a mesh's directory acts as the person `operator`,
-/// whom `mesh init` puts in the mesh file.
+/// In the directory of a mesh, it acts as the person `operator`, whom `mesh init` puts in the mesh
+/// file, unless an option or the environment selects something else.
 #[derive(Debug, Args)]
 pub(crate) struct ToolArgs {
     #[command(subcommand)]
@@ -38,13 +40,13 @@ pub(crate) struct ToolArgs {
 #[derive(Debug, Subcommand)]
 enum ToolCommand {
     /// List the tools that you may call.
-    List(ClientArgs),
+    List(RouteArgs),
     /// Show a tool's description, timeout and JSON Schemas.
     Describe {
         /// The tool, as MODULE.TOOL.
         tool: ToolRef,
         #[command(flatten)]
-        client: ClientArgs,
+        route: RouteArgs,
     },
     Call(Call),
 }
@@ -63,60 +65,94 @@ struct Call {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
-    client: ClientArgs,
-    #[command(flatten)]
-    url: UrlArgs,
+    route: RouteArgs,
 }
 
 pub(crate) fn run(args: &ToolArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let list = async |client: &Client| client.tools().await;
-    match &args.command {
-        ToolCommand::List(client) => {
-            with_client(client, shell, list, |tools, shell| shell.print(&ToolList { tools }))
+    let (ToolCommand::List(route)
+    | ToolCommand::Describe { route, .. }
+    | ToolCommand::Call(Call { route, .. })) = &args.command;
+    let caller = match route.select(shell) {
+        Ok(caller) => caller,
+        Err(error) => return Ok(report(error, CallErrorKind::Connection, shell)),
+    };
+    let list = async {
+        match &caller {
+            Caller::Person(files) => with_client(files, async |client| client.tools().await).await,
+            Caller::Standalone(_) => Err(standalone::no_catalogue().into()),
         }
-        ToolCommand::Describe { tool, client } => {
-            with_client(client, shell, list, |tools, shell| describe(tool, &tools, shell))
+    };
+    match &args.command {
+        ToolCommand::List(_) => {
+            finish(list, shell, |tools, shell| shell.print(&ToolList { tools }))
+        }
+        ToolCommand::Describe { tool, .. } => {
+            finish(list, shell, |tools, shell| describe(tool, &tools, shell))
         }
         ToolCommand::Call(args) => {
             let input = match args.input.read() {
                 Ok(input) => input,
                 Err(error) => return Ok(report(error, CallErrorKind::Invalid, shell)),
             };
-            let print = |output: Box<RawValue>, shell: &mut Shell| {
-                shell.print_raw(format!("{}\n", json::compact(&output)).as_bytes()).map(drop)
+            let send = async {
+                match &caller {
+                    Caller::Person(files) => {
+                        with_client(files, async |client| call(client, args, &input).await).await
+                    }
+                    Caller::Standalone(bus) => call_standalone(bus, args, &input).await,
+                }
             };
-            let send = async |client: &Client| call(client, args, &input).await;
-            match args.url.select(args.client.given(), shell) {
-                Ok(Some(bus)) => finish(call_standalone(&bus, args, &input), shell, print),
-                Ok(None) => with_client(&args.client, shell, send, print),
-                Err(error) => Ok(report(error, CallErrorKind::Connection, shell)),
-            }
+            finish(send, shell, |output, shell| {
+                shell.print_raw(format!("{}\n", json::compact(&output)).as_bytes()).map(drop)
+            })
         }
     }
 }
 
-/// Connects, runs `request`, and prints the result.
-fn with_client<T>(
-    args: &ClientArgs,
-    shell: &mut Shell,
-    request: impl AsyncFnOnce(&Client) -> Result<T, CallError>,
-    print: impl FnOnce(T, &mut Shell) -> Result<(), Failure>,
-) -> Result<Exit, Failure> {
-    let files = match args.resolve(Role::PersonOrOperator) {
-        Ok(files) => files,
-        Err(error) => return Ok(report(error, CallErrorKind::Connection, shell)),
-    };
-    if args.defaults_to_other_mesh(&files) {
-        let file = files.credential.display();
-        shell.print_note(&format!("using {file}, which is not for the mesh in this directory"));
+#[derive(Debug, Args)]
+struct RouteArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    url: UrlArgs,
+}
+
+enum Caller {
+    Person(CredentialFiles),
+    Standalone(Box<Standalone>),
+}
+
+impl RouteArgs {
+    fn select(&self, shell: &mut Shell) -> Result<Caller, Failure> {
+        let options = Options { mesh: None, url: Some(&self.url), client: Some(&self.client) };
+        match options.select(Role::Person, shell)? {
+            Selected::Credential(files) => Ok(Caller::Person(files)),
+            Selected::Url(bus) => Ok(Caller::Standalone(bus)),
+            Selected::Directory(project) => operator(&project).map(Caller::Person),
+        }
     }
-    let connect_and_request = async {
-        let client = Client::connect(&files).await?;
-        let result = request(&client).await;
-        client.close().await;
-        result
-    };
-    finish(connect_and_request, shell, print)
+}
+
+/// Returns the credential of the person `operator`.
+fn operator(project: &Project) -> Result<CredentialFiles, Failure> {
+    // This reports state that another version has written.
+    project.files()?;
+    let file = project.credential_file(Project::OPERATOR).ok().filter(|file| file.exists());
+    let missing = "the mesh in this directory has no credential for the person `operator`";
+    let credential = file.ok_or_else(|| Failure::new(missing, Role::Person.hint()))?;
+    let files = CredentialFiles { credential, identity: None };
+    Role::Person.check(&files).map(|()| files)
+}
+
+/// Connects, runs `request`, and closes the connection.
+async fn with_client<T>(
+    files: &CredentialFiles,
+    request: impl AsyncFnOnce(&Client) -> Result<T, CallError>,
+) -> Result<T, CallError> {
+    let client = Client::connect(files).await?;
+    let result = request(&client).await;
+    client.close().await;
+    result
 }
 
 /// A standalone bus has no catalogue, and does not check who the caller is.

@@ -84,7 +84,7 @@ pub(crate) fn run(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
 
 async fn run_mesh(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
     log::enable_by_default();
-    let project = args.mesh.project(shell)?;
+    let project = args.mesh.project_to_change(shell)?;
     let launcher = Subcommands::new(args, &project, shell).map_err(|error| {
         Failure::new(format!("cannot find this executable: {error}"), "run it by its full path")
     })?;

@@ -120,23 +120,28 @@ impl fmt::Display for Listening {
     }
 }
 
-/// A console that is listening on the loopback interface.
+/// A console that is listening.
 pub(crate) struct Console {
     listener: TcpListener,
     token: String,
 }
 
 impl Console {
-    /// Listens on `port`, or on a free port if that is 0, and prints the URL with a new token.
-    pub(crate) async fn listen(port: u16, shell: &mut Shell) -> Result<Self, Failure> {
+    /// Listens on `port`, or on a free port if that is 0, and prints the URL with a new token. Whatever
+    /// `ip` is, a request must be addressed to 127.0.0.1 or localhost.
+    pub(crate) async fn listen(
+        ip: Ipv4Addr,
+        port: u16,
+        shell: &mut Shell,
+    ) -> Result<Self, Failure> {
         let failed = |error| {
-            let message = format!("cannot listen on 127.0.0.1:{port}: {error}");
+            let message = format!("cannot listen on {ip}:{port}: {error}");
             Failure::new(message, "choose another port with --port")
         };
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let listener = TcpListener::bind((ip, port)).await.map_err(failed)?;
+        let port = listener.local_addr().map_err(failed)?.port();
         let token = format!("{:032x}", rand::random::<u128>());
-        shell.print(&Listening { url: format!("http://{address}/#{token}") })?;
+        shell.print(&Listening { url: format!("http://127.0.0.1:{port}/#{token}") })?;
         Ok(Self { listener, token })
     }
 

@@ -1,5 +1,6 @@
 //! Input, output, errors and exit codes, shared by all commands.
 
+mod audit;
 pub(crate) mod input;
 pub(crate) mod json;
 pub(crate) mod secret_file;
@@ -14,6 +15,7 @@ use std::io::{self, ErrorKind, Stdout, Write as _};
 use std::process::ExitCode;
 
 use anstream::{AutoStream, ColorChoice};
+use audit::AuditLog;
 use clap::Args;
 use mesh_core::credential::redact_url;
 use mesh_core::text::Printable;
@@ -50,17 +52,21 @@ impl Exit {
     pub(crate) fn success_if(is_ok: bool) -> Self {
         if is_ok { Self::Success } else { Self::Failed }
     }
+
+    fn code(self) -> u8 {
+        match self {
+            Self::Success => 0,
+            Self::Failed => 1,
+            Self::Error => 2,
+            Self::Interrupted => 130,
+            Self::Code(code) => code,
+        }
+    }
 }
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
-        Self::from(match exit {
-            Exit::Success => 0,
-            Exit::Failed => 1,
-            Exit::Error => 2,
-            Exit::Interrupted => 130,
-            Exit::Code(code) => code,
-        })
+        Self::from(exit.code())
     }
 }
 
@@ -189,12 +195,25 @@ pub(crate) struct Shell {
     stdout: AutoStream<Stdout>,
     /// Whether a write to stdout has found a closed pipe.
     pub(crate) is_stdout_closed: bool,
+    audit_log: Option<AuditLog>,
 }
 
 impl Shell {
     pub(crate) fn new(options: OutputOptions) -> Self {
         let stdout = AutoStream::new(io::stdout(), options.color());
-        Self { options, stdout, is_stdout_closed: false }
+        Self { options, stdout, is_stdout_closed: false, audit_log: None }
+    }
+
+    /// Records this command in the audit log of `project`, now and when it [ends](Self::finish).
+    pub(crate) fn audit(&mut self, project: &mesh_deploy::Project) {
+        self.audit_log = project.audit_log().map(AuditLog);
+        self.append_to_audit_log(None);
+    }
+
+    fn append_to_audit_log(&mut self, exit: Option<Exit>) {
+        if let Some(Err(error)) = self.audit_log.as_ref().map(|log| log.append(exit)) {
+            self.print_note(&format!("cannot write the audit log in .mesh: {error}"));
+        }
     }
 
     pub(crate) fn options(&self) -> OutputOptions {
@@ -235,7 +254,9 @@ impl Shell {
 
     /// Prints the command's error, if any, and returns the exit code.
     pub(crate) fn finish(mut self, result: Result<Exit, Failure>) -> ExitCode {
-        result.inspect_err(|failure| self.print_error(failure)).unwrap_or(Exit::Error).into()
+        let exit = result.inspect_err(|failure| self.print_error(failure)).unwrap_or(Exit::Error);
+        self.append_to_audit_log(Some(exit));
+        exit.into()
     }
 
     fn format<A: CommandOutput>(&self, output: &A) -> io::Result<String> {

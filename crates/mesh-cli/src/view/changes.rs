@@ -12,6 +12,10 @@ use serde::Serialize;
 use crate::shell::style::{ERROR, STRONG, WARNING};
 use crate::shell::{CommandOutput, Exit};
 
+/// Follows each report of a change that no server has confirmed.
+pub(crate) const RUNNING_ELSEWHERE: &str = "if the mesh is running elsewhere, nothing has changed \
+    there, so repeat this command in the directory that has its .mesh";
+
 /// Describes the consumer of a [`Change::Delete`].
 pub(crate) fn describe_backlog(broker: BrokerKind, consumer: &ConsumerRef, backlog: u64) -> String {
     let kind = if broker == BrokerKind::Amqp { "queue" } else { "consumer" };
@@ -108,9 +112,14 @@ pub(crate) fn write_unconfirmed(
     writeln!(f, "`mesh status` warns until each member has confirmed the change")
 }
 
-/// Returns the exit code for a change that removes access, which every member must confirm.
+/// Lists what the owner of an adopted server must set up, but no client can check.
+pub(crate) fn write_unverified(f: &mut fmt::Formatter<'_>, parts: &[String]) -> fmt::Result {
+    parts.iter().try_for_each(|part| writeln!(f, "{WARNING}not verified{WARNING:#}: {part}"))
+}
+
+/// Returns the exit code for a change that removes access, which every server must confirm.
 pub(crate) fn removal_exit(activation: &Activation) -> Exit {
-    Exit::success_if(activation.unconfirmed().is_empty())
+    Exit::success_if(*activation == Activation::Live)
 }
 
 #[derive(Debug, Serialize)]
@@ -142,10 +151,13 @@ impl fmt::Display for CredentialChange<'_> {
         match &report.activation {
             _ if report.users.is_empty() => writeln!(f, "no user was {action}"),
             Activation::Live => writeln!(f, "the change is live"),
-            Activation::NoServer => {
-                writeln!(f, "no server is running: the change takes effect when one starts")
-            }
-            unconfirmed => write_unconfirmed(f, unconfirmed),
+            Activation::NoServer => writeln!(
+                f,
+                "{WARNING}not confirmed{WARNING:#}: the change is recorded, and takes effect when \
+                 `mesh up` starts the server in this directory; {RUNNING_ELSEWHERE}"
+            ),
+            unconfirmed @ Activation::Unconfirmed(_) => write_unconfirmed(f, unconfirmed),
+            Activation::Unverified(parts) => write_unverified(f, parts),
         }
     }
 }

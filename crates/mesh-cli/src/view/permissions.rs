@@ -77,7 +77,6 @@ pub(crate) fn compare(old: &MeshFiles, new: &MeshFiles) -> Output {
         settings: settings.collect(),
         users: diff.users.iter().map(|user| UserChange::new(user, [new, old])).collect(),
         changed_consumers: new.changed_consumers(old),
-        invalid_manifests: [old.manifest_errors(), new.manifest_errors()].concat(),
     }
 }
 
@@ -90,7 +89,6 @@ pub(crate) struct Output {
     pub(crate) runs: Vec<Change>,
     /// The consumers that are new or have different filters or settings.
     changed_consumers: Vec<String>,
-    invalid_manifests: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -178,7 +176,7 @@ impl fmt::Display for Output {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for SettingChange { field, old, new, widens, meaning } in &self.settings {
             let style = if *widens { ERROR } else { STRONG };
-            let table = if field.starts_with("people.") { "" } else { "bus." };
+            let table = if ["people.inspect", "credentials"].contains(field) { "" } else { "bus." };
             writeln!(
                 f,
                 "{style}{table}{field}{style:#}: from {} to {}",
@@ -206,7 +204,6 @@ impl fmt::Display for Output {
             responses.iter().try_for_each(|change| writeln!(f, "    allow_responses: {change}"))?;
         }
         self.runs.iter().try_for_each(|change| write_change(f, change, &[]))?;
-        write_manifest_errors(f, &self.invalid_manifests)?;
         match (self.widens, self.users.is_empty() && self.settings.is_empty()) {
             (true, _) => writeln!(f, "{ERROR}permissions are widened{ERROR:#}"),
             (false, true) => writeln!(f, "{GOOD}permissions are unchanged{GOOD:#}"),

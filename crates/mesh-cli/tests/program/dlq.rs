@@ -183,9 +183,10 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     let (heading, row) = table.split_once('\n').unwrap();
     let cells: Vec<_> = row.split_whitespace().collect();
     assert_eq!((cells[0], &cells[2..4]), (&*first, &["dlq.stock", "shop.placed"][..]), "{table}");
-    assert_eq!((&cells[4..], heading.find("EVENT")), (&columns[..], row.find("shop.placed")));
+    assert_eq!((&cells[5..], heading.find("EVENT")), (&columns[..], row.find("shop.placed")));
     assert!(project.list("--before 1h").is_empty() && project.list("--reason crashed").is_empty());
     let shown = project.dlq(0, &format!("show {first}"));
+    assert!(shown.contains(&format!("  x-event-id: {}\n", cells[4])), "{shown}");
     assert!(shown.contains("  x-source: shop\n") && shown.ends_with("(utf-8)\n  7\n\n"), "{shown}");
 
     // The replay fails again, and the new dead letter can also be replayed.

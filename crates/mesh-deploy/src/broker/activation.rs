@@ -11,11 +11,15 @@ use crate::error::{Error, ErrorKind, Result};
 pub enum Activation {
     /// The broker has confirmed the change.
     Live,
-    /// The mesh's own server is not running, and loads the change when it starts.
+    /// No server runs in this state directory. One that starts here loads the change, but one that
+    /// runs from another copy of it does not.
     #[default]
     NoServer,
     /// These members of a cluster may still run with an earlier configuration.
     Unconfirmed(Vec<MemberStatus>),
+    /// The owner of a server with JWT accounts must act, and no client can check that. Each entry
+    /// describes what is missing.
+    Unverified(Vec<String>),
 }
 
 impl Activation {
@@ -35,10 +39,9 @@ impl Activation {
         self.unconfirmed().iter().any(|member| member.state == MemberState::NeedsRestart)
     }
 
-    /// Adds the result for another broker. A target that is not running admits nobody, so it does
-    /// not make the change any less live.
+    /// Adds the result of another step. The first one that is not live is kept.
     pub(crate) fn merge(&mut self, other: Self) {
-        if other != Self::NoServer && self.unconfirmed().is_empty() {
+        if *self == Self::Live {
             *self = other;
         }
     }

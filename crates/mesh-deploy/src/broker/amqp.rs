@@ -14,9 +14,9 @@ use mesh_admin::secrets::{Method, SecretStore, State, StoreError, StoredVerifier
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
-use mesh_core::port::{BrokerAccounts as _, TransportError};
+use mesh_core::port::{BrokerAccounts as _, Restrictions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
-use mesh_cutover::FileJournal;
+use mesh_cutover::{FileJournal, Phase};
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_transport_amqp::management::ManagementApi;
 use serde_json::{Value, json};
@@ -28,7 +28,7 @@ use crate::deployment::{Account, Deployment};
 use crate::error::{Error, Result, error_chain};
 use crate::history::outdated;
 use crate::issued;
-use crate::project::{BrokerKind, frozen, now};
+use crate::project::{BrokerKind, now};
 
 /// The sections that are verified after an import. An existing queue keeps its arguments.
 const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
@@ -38,7 +38,9 @@ const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "polic
 const CHANGE_POLICY: &str = "mesh-change";
 const CHANGE_PATTERN: &str = "^mesh-change-";
 
-pub(crate) const LAVINMQ_WARNING: &str = "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`; see docs/reference/lavinmq.md";
+pub(crate) const LAVINMQ_WARNING: &str =
+    "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`";
+pub(crate) const LAVINMQ_HINT: &str = "see docs/reference/lavinmq.md";
 
 pub(crate) struct Amqp<'a> {
     deployment: &'a Deployment,
@@ -210,6 +212,19 @@ impl<'a> Amqp<'a> {
         Ok(Export { json, vhost: self.vhost.to_owned() })
     }
 
+    /// Returns the restrictions that a cutover needs for each user that is created now.
+    fn fences(&self) -> Result<Option<BTreeMap<String, Restrictions>>> {
+        let Deployment { project, files, .. } = self.deployment;
+        FileJournal::restrictions(&project.cutover_dir(), files.mesh())
+            .map_err(|error| project.unreadable_journal(&error))
+    }
+
+    /// Returns whether `mesh cutover finish` has removed the users, or has given up a lost broker.
+    /// Secrets then change only in the store, whose states still decide who may use the target.
+    fn is_left(&self) -> Result<bool> {
+        Ok(self.fences()?.is_none())
+    }
+
     fn history(&self) -> History {
         History::new(self.deployment.project.state_dir().join("secrets/amqp-history"))
     }
@@ -260,8 +275,15 @@ impl<'a> Amqp<'a> {
         accounts: &[Account],
         store: &SecretStore,
     ) -> Result<()> {
+        if self.is_left()? {
+            return Ok(());
+        }
         let export = self.export().await?;
         let mut missing = export.missing_users(self.deployment, store);
+        // An interrupted `finish` has removed them, and does so again.
+        if self.deployment.project.cutover_phase()? == Phase::Finishing {
+            missing.clear();
+        }
         missing.retain(|user| accounts.iter().all(|account| account.name != *user));
         if !missing.is_empty() {
             let message = format!("RabbitMQ no longer has these users: {}", missing.join(", "));
@@ -290,6 +312,9 @@ impl<'a> Amqp<'a> {
 
     /// Fails if a new password would also affect the management API or another virtual host.
     pub(crate) async fn check_exclusive(&self, accounts: &[Account]) -> Result<()> {
+        if self.is_left()? {
+            return Ok(());
+        }
         let export = self.export().await?;
         let Some(account) = accounts.iter().find(|it| export.is_shared(it.login.as_str())) else {
             return Ok(());
@@ -425,16 +450,15 @@ impl<'a> Amqp<'a> {
         Ok(store.import(&account.login, hash, now())?)
     }
 
-    /// Imports the definitions, deletes the inactive users, and reads the result back.
+    /// Imports the definitions, deletes the inactive users, and reads the result back. The caller
+    /// must [hold](crate::Project::hold_cutover) the cutover in its phase.
     pub(crate) async fn publish(&self, config: &Config, store: &SecretStore) -> Result<Activation> {
-        // An import would undo a cutover's fences. The lock keeps one from starting meanwhile.
-        let project = &self.deployment.project;
-        let _journal = FileJournal::lock(&project.cutover_dir())
-            .map_err(|_| frozen("change the broker's users"))?;
-        project.refuse_during_cutover("change the broker's users")?;
-
-        let definitions = config.amqp_definitions(self.vhost)?;
+        let Some(fences) = self.fences()? else { return Ok(Activation::Live) };
+        let mut definitions = config.amqp_definitions(self.vhost)?;
         let before = self.export().await?;
+        if self.deployment.project.cutover_phase()?.is_active() {
+            definitions = keep_fences(definitions, &before, &fences);
+        }
         let foreign = before.foreign_queues(&definitions);
         let definitions = before.adapt(definitions.sparing(&foreign));
         let nodes = self.api.nodes().await.map_err(api_error)?;
@@ -469,9 +493,10 @@ impl<'a> Amqp<'a> {
 
     /// Ends the access of users, including their open connections.
     pub(crate) async fn remove_users(&self, users: &BTreeSet<UserName>) -> Result<Activation> {
-        if !users.is_empty() {
-            self.record_change(&self.export().await?).await?;
+        if users.is_empty() || self.is_left()? {
+            return Ok(Activation::Live);
         }
+        self.record_change(&self.export().await?).await?;
         for login in users {
             let Some(user) = Principal::from_amqp_user(login.as_str()) else { continue };
             // A user without access to the virtual host may be someone else's.
@@ -491,7 +516,7 @@ impl<'a> Amqp<'a> {
 
     /// Closes a user's connections, which would otherwise keep an old password or permission.
     pub(crate) async fn disconnect(&self, user: &Principal) -> Result<()> {
-        if !self.api.connections(user).await.map_err(api_error)?.is_empty() {
+        if !self.is_left()? && !self.api.connections(user).await.map_err(api_error)?.is_empty() {
             self.api.disconnect(user).await.map_err(api_error)?;
         }
         Ok(())
@@ -530,6 +555,21 @@ impl Update {
         import["users"] = users.into();
         Self { import, permissions }
     }
+}
+
+/// Keeps an import from lifting a cutover's fences. A user with access keeps the permissions that it
+/// has, and any other gets `fences` in the request that creates it, so it is never without them.
+fn keep_fences(
+    definitions: Definitions,
+    existing: &Export,
+    fences: &BTreeMap<String, Restrictions>,
+) -> Definitions {
+    definitions.map_permissions(|row| {
+        let current = existing.rows("permissions").find(|it| it["user"] == row["user"]);
+        let fence = row["user"].as_str().and_then(|login| fences.get(login));
+        let created = || ManagementApi::restricted(row, fence.copied().unwrap_or_default());
+        current.cloned().unwrap_or_else(created)
+    })
 }
 
 /// Returns the document to import. A user that was taken over keeps its management tags, because it

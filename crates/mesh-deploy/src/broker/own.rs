@@ -23,7 +23,6 @@ use tokio::time::timeout;
 use super::activation::Activation;
 use super::cluster;
 use super::config::Config;
-use crate::backup::EXTERNAL;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, WRONG_DIRECTORY};
@@ -117,7 +116,7 @@ async fn check_no_other_server(project: &Project) -> Result<()> {
         return Ok(());
     };
     let message = format!("the revocation is recorded here, but is not confirmed: {server}");
-    let hint = "repeat this command in the directory of `mesh up`; a server that you run yourself \
+    let hint = "repeat this command in the directory of `mesh up`; the server of a federation \
         needs a new `mesh bus export` and a reload, which mesh cannot confirm";
     Err(Error::unavailable(message, hint))
 }
@@ -166,6 +165,12 @@ pub(crate) fn is_running(deployment: &Deployment) -> Result<bool> {
     if dir.is_supervised()? { Ok(true) } else { check_stopped(&dir).map(|()| false) }
 }
 
+/// Returns whether the operator may run the server from `mesh bus export`. Only a mesh without nodes
+/// allows that, because it has just the accounts of realms, and needs no streams.
+pub(crate) fn may_be_exported(deployment: &Deployment) -> bool {
+    deployment.files.file().nodes.is_empty()
+}
+
 /// Fails if a server answers at the mesh's address, but runs from another state directory.
 pub(crate) async fn refuse_other_server(deployment: &Deployment) -> Result<()> {
     let project = &deployment.project;
@@ -174,11 +179,7 @@ pub(crate) async fn refuse_other_server(deployment: &Deployment) -> Result<()> {
     if is_cluster && (deployment.has_streams() || project.is_restored()) {
         return Ok(());
     }
-    // If no server has run here, the operator may run one from `mesh bus export`. A backup has no
-    // report either.
-    let is_backup = project.is_restored() || project.state_dir().join(EXTERNAL).exists();
-    let may_be_exported = !project.bus_dir().report_file().exists() && !is_backup;
-    let may_run_elsewhere = is_cluster || may_be_exported;
+    let may_run_elsewhere = is_cluster || may_be_exported(deployment);
 
     let servers = find_unsupervised(project, addresses(deployment.bus())).await?;
     let Some(server) = servers.iter().find(|it| !(it.is_pinned && may_run_elsewhere)) else {

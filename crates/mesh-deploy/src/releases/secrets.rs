@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::{env, fs, io};
+use std::{env, fmt, fs, io};
 
 use mesh_admin::secrets::{Identity, decrypt, encrypt};
 use mesh_control::controller::Release;
 use mesh_core::credential::Secret;
 use mesh_core::name::ModuleName;
 use mesh_manifest::{MeshFile, SecretSource};
+use serde::{Deserialize, Serialize};
 
 use crate::change::Change;
 use crate::error::{Error, ErrorKind, Result};
@@ -21,7 +22,34 @@ const MAX_SECRET_BYTES: usize = 32 * 1024;
 const MAX_LINKS: usize = 40;
 
 /// The source of each module's secrets, by the name of the variable.
-pub(crate) type SecretSources = BTreeMap<ModuleName, BTreeMap<String, SecretSource>>;
+pub(crate) type SecretSources = BTreeMap<ModuleName, BTreeMap<String, Origin>>;
+
+/// Where a secret comes from, with its path resolved.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    #[serde(flatten)]
+    source: SecretSource,
+    /// The target of each link on the way, in files that are only compared. The same text can lead
+    /// elsewhere on the controller's machine, so any change of a link counts.
+    #[serde(skip)]
+    links: Vec<PathBuf>,
+}
+
+impl From<SecretSource> for Origin {
+    fn from(source: SecretSource) -> Self {
+        Self { source, links: Vec::new() }
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.source {
+            SecretSource::File(path) => write!(f, "the file {path}")?,
+            SecretSource::Variable(name) => write!(f, "the environment variable {name}")?,
+        }
+        self.links.iter().try_for_each(|link| write!(f, ", through a link to {}", link.display()))
+    }
+}
 
 /// Returns the resolved directories in which these mesh files keep credentials.
 pub(super) fn credential_dirs<'a>(
@@ -46,13 +74,9 @@ pub(crate) fn declared_sources(files: &MeshFiles, root: &Path) -> SecretSources 
                     let path = Path::new(&assignment.manifest).with_file_name("").join(path);
                     let mut links = Vec::new();
                     let path = follow_links(root, PathBuf::new(), &path, &mut links);
-                    // The same text can lead elsewhere on the controller's machine, where the
-                    // directories have other names. Any change of a link therefore counts.
-                    let through =
-                        links.iter().map(|it| format!(", through a link to {}", it.display()));
-                    SecretSource::File(format!("{}{}", path.display(), String::from_iter(through)))
+                    Origin { source: SecretSource::File(path.display().to_string()), links }
                 }
-                SecretSource::Variable(_) => source.clone(),
+                SecretSource::Variable(_) => source.clone().into(),
             };
             sources.entry(assignment.module.clone()).or_default().insert(name.clone(), source);
         }
@@ -99,7 +123,7 @@ pub(super) fn new_sources(old: Option<&MeshFiles>, new: &MeshFiles) -> Vec<Chang
             let is_same_file =
                 approved.is_some_and(|approved| approved.values().any(|it| *it == source));
             if !is_written_alike || !is_same_file {
-                let source = describe(&source);
+                let source = source.to_string();
                 changes.push(Change::Secret { module: module.clone(), name, source });
             }
         }
@@ -113,13 +137,6 @@ fn written_sources<'a>(
 ) -> impl Iterator<Item = (&'a String, &'a SecretSource)> + use<'a> {
     let run = files.mesh().module(module).and_then(|it| it.manifest.run.as_ref());
     run.into_iter().flat_map(|run| &run.secrets)
-}
-
-fn describe(source: &SecretSource) -> String {
-    match source {
-        SecretSource::File(path) => format!("the file {path}"),
-        SecretSource::Variable(variable) => format!("the environment variable {variable}"),
-    }
 }
 
 /// One secret in a module's `[run]` table.
@@ -173,13 +190,16 @@ impl<'a> Reference<'a> {
 
     /// Returns the source to approve. A path is relative to the mesh file if possible, so that an
     /// approval stays valid when the directory moves.
-    pub(super) fn origin(&self) -> Option<SecretSource> {
+    pub(super) fn origin(&self) -> Option<Origin> {
         if let SecretSource::Variable(_) = self.source {
-            return Some(self.source.clone());
+            return Some(self.source.clone().into());
         }
         let path = self.path.as_ref().ok()?;
         let root = self.project.resolve(".").canonicalize().unwrap_or_default();
-        Some(SecretSource::File(path.strip_prefix(root).unwrap_or(path).display().to_string()))
+        Some(
+            SecretSource::File(path.strip_prefix(root).unwrap_or(path).display().to_string())
+                .into(),
+        )
     }
 
     /// Returns the encrypted value, which is the one in `old` unless the value has changed.
@@ -190,7 +210,7 @@ impl<'a> Reference<'a> {
         notes: &mut Vec<String>,
     ) -> Result<String> {
         let Self { module, name, .. } = *self;
-        let origin = describe(self.source);
+        let origin = Origin::from(self.source.clone());
         let invalid = |cause: &str| {
             let message = format!("cannot read {name} for {module} from {origin}: {cause}");
             Error::invalid(message, "provide the secret, or correct `env` under `[run]`")

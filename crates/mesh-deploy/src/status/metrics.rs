@@ -4,10 +4,10 @@
 //! therefore never reach the broker, and a series disappears with the first inspection that lacks
 //! it. A `metrics` recorder would keep it for ever.
 //!
-//! The warnings outlast a failed inspection. Otherwise one failure would resolve their alerts, and
-//! restart the time that each must be pending.
+//! The warnings outlast a failed inspection, and two that miss them. Otherwise one such inspection
+//! would resolve their alerts, and restart the time that each must be pending.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -25,6 +25,8 @@ use crate::project::Project;
 
 /// The pause between inspections.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The number of inspections whose warnings are exported.
+const REMEMBERED: usize = 3;
 /// An inspection that takes longer counts as an outage, which bounds the age of the figures. It needs
 /// two minutes if each reply takes 3 s. A silent broker fails its first request much sooner.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
@@ -48,16 +50,17 @@ pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     publish: impl Fn(String),
 ) -> Infallible {
     let mut last_error = None;
-    let mut alarms = Vec::new();
+    let mut recent = VecDeque::new();
     loop {
         let result = match timeout(TIMEOUT, inspect()).await {
             Ok(result) => result.map_err(|error| error.to_string()),
             Err(_) => Err(format!("no answer within {TIMEOUT:?}")),
         };
         if let Ok(status) = &result {
-            alarms.clone_from(&status.bus.alarms);
+            recent.truncate(REMEMBERED - 1);
+            recent.push_front(count_warnings(&status.bus.alarms));
         }
-        publish(render(result.as_ref().ok(), &alarms, cutover_phase()));
+        publish(render(result.as_ref().ok(), &recent, cutover_phase()));
 
         let error = result.err();
         if let Some(error) = error.as_ref().filter(|_| error != last_error) {
@@ -68,7 +71,24 @@ pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     }
 }
 
-fn render(status: Option<&Status>, alarms: &[Alarm], phase: Option<Phase>) -> String {
+/// The number of warnings with each set of labels.
+type Warnings = BTreeMap<String, f64>;
+
+fn count_warnings(alarms: &[Alarm]) -> Warnings {
+    let mut counts = Warnings::new();
+    for alarm in alarms {
+        let labels = [
+            label("kind", json_name(alarm.kind)),
+            label("severity", json_name(alarm.severity)),
+            label("object", alarm.object.as_deref().unwrap_or("mesh")),
+        ];
+        *counts.entry(labels.join(",")).or_default() += 1.0;
+    }
+    counts
+}
+
+/// `recent` starts with the latest inspection that has succeeded.
+fn render(status: Option<&Status>, recent: &VecDeque<Warnings>, phase: Option<Phase>) -> String {
     let mut text = Text::default();
     let is_up = f64::from(status.is_some());
     text.gauge("broker_up", "1 if the bus could be inspected", [(String::new(), is_up)]);
@@ -86,7 +106,8 @@ fn render(status: Option<&Status>, alarms: &[Alarm], phase: Option<Phase>) -> St
         );
         text.gauge("node_restarts", "Restarts of a node's current releases", nodes.map(restarts));
     }
-    text.warnings(alarms);
+    let warnings = Warnings::from_iter(recent.iter().rev().flat_map(Clone::clone));
+    text.gauge("status_warnings", "Warnings that `mesh status` explains", warnings);
     text.0
 }
 
@@ -101,19 +122,6 @@ impl Text {
             let labels = if labels.is_empty() { labels } else { format!("{{{labels}}}") };
             _ = writeln!(self.0, "mesh_{name}{labels} {value}");
         }
-    }
-
-    fn warnings(&mut self, alarms: &[Alarm]) {
-        let mut counts = BTreeMap::<String, f64>::new();
-        for alarm in alarms {
-            let labels = [
-                label("kind", json_name(alarm.kind)),
-                label("severity", json_name(alarm.severity)),
-                label("object", alarm.object.as_deref().unwrap_or("mesh")),
-            ];
-            *counts.entry(labels.join(",")).or_default() += 1.0;
-        }
-        self.gauge("status_warnings", "Warnings that `mesh status` explains", counts);
     }
 
     fn consumers(&mut self, consumers: &[ConsumerStatus]) {
@@ -192,27 +200,31 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn silent_broker_is_reported_as_down_and_keeps_its_warnings() {
-        let bus = serde_json::json!({
-            "streams": [], "consumers": [], "genesis": Report::default(),
-            "dead_letters": DeadLetters::default(), "alarms": [Alarm::new(AlarmKind::Disk, "", "")],
-        });
-        let first = Cell::new(Some(serde_json::from_value::<genesis::Status>(bus).unwrap()));
-        let inspect = async || match first.take() {
-            Some(bus) => Ok::<_, String>(bus.into()),
-            None => pending().await,
+    async fn warning_outlasts_a_silent_broker_and_two_inspections_that_miss_it() {
+        let status = |alarms: &[Alarm]| {
+            let bus = serde_json::json!({
+                "streams": [], "consumers": [], "genesis": Report::default(),
+                "dead_letters": DeadLetters::default(), "alarms": alarms,
+            });
+            Ok::<_, String>(serde_json::from_value::<genesis::Status>(bus).unwrap().into())
         };
-        let (sender, mut texts) = tokio::sync::mpsc::unbounded_channel();
+        let round = Cell::new(0);
+        let inspect = async || match round.replace(round.get() + 1) {
+            0 => status(&[Alarm::new(AlarmKind::Disk, "", "")]),
+            1 => pending().await,
+            _ => status(&[]),
+        };
+        let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let export = export_status(inspect, || Some(Phase::RollingBack), |it| _ = sender.send(it));
-        let text = tokio::select! {
+        let mut texts = Vec::new();
+        tokio::select! {
             never = export => match never {},
-            text = async { texts.recv().await.and(texts.recv().await) } => text.unwrap(),
-        };
-        let expected = [
-            "mesh_broker_up 0",
-            r#"mesh_cutover_phase{phase="rolling-back"} 1"#,
-            r#"mesh_status_warnings{kind="disk",severity="warning",object="mesh"} 1"#,
-        ];
-        assert_eq!(Vec::from_iter(text.lines().filter(|line| !line.starts_with('#'))), expected);
+            () = async { while texts.len() < 5 { texts.extend(receiver.recv().await); } } => {}
+        }
+        let warning = r#"mesh_status_warnings{kind="disk",severity="warning",object="mesh"} 1"#;
+        let silent = ["mesh_broker_up 0", r#"mesh_cutover_phase{phase="rolling-back"} 1"#, warning];
+        assert_eq!(Vec::from_iter(texts[1].lines().filter(|line| !line.starts_with('#'))), silent);
+        let has_warning = Vec::from_iter(texts.iter().map(|text| text.contains(warning)));
+        assert_eq!(has_warning, [true, true, true, true, false]);
     }
 }

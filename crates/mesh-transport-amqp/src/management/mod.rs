@@ -130,6 +130,16 @@ impl ManagementApi {
         self.http.put(&["permissions", &self.vhost, &text(&row["user"])], &body).await
     }
 
+    /// Returns a row of the definitions' `permissions` with these restrictions, for an import.
+    #[must_use]
+    pub fn restricted(row: &Value, restrictions: Restrictions) -> Value {
+        let (append, consume) = exclusions(&text(&row["user"]));
+        let mut row = row.clone();
+        row["write"] = append.set(&text(&row["write"]), restrictions.deny_append).into();
+        row["read"] = consume.set(&text(&row["read"]), restrictions.deny_consume).into();
+        row
+    }
+
     /// Returns the number of deliveries from each queue so far, by the queue's name. The broker
     /// updates these statistics every 5 s by default, and omits a queue that it has not used.
     ///

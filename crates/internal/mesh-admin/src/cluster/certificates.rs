@@ -79,6 +79,16 @@ pub(super) fn create_authorities(dir: &BusDir) -> Result<bool, FileError> {
     Ok(true)
 }
 
+/// Makes the next [`create_authorities`] replace the root and the operator's certificate.
+pub(super) fn discard_authorities(dir: &BusDir) -> Result<(), FileError> {
+    let path = dir.path().join(OPERATOR_KEY);
+    if path.exists() {
+        std::fs::remove_file(&path).map_err(FileError::with_path(&path))
+    } else {
+        Ok(())
+    }
+}
+
 /// Writes a new certificate and key for `member`, and the certificates that it trusts.
 pub(super) fn issue(
     dir: &BusDir,

@@ -91,6 +91,16 @@ impl Cluster {
         Ok(Some(cluster))
     }
 
+    /// Like [`create`](Self::create), but replaces the keys of the routes and the admin endpoints. A
+    /// member is unreachable until it has been started with its new directory.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read or written.
+    pub fn replace_keys(bus: &Bus, dir: &BusDir) -> Result<Option<Self>, FileError> {
+        certificates::discard_authorities(dir)?;
+        Self::create(bus, dir)
+    }
+
     /// Opens the cluster that is recorded in `dir`. Returns `None` for a single server.
     ///
     /// # Errors

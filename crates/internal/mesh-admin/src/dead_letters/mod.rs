@@ -15,6 +15,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
+use mesh_core::event::EVENT_ID;
 use mesh_core::event::EventPattern;
 use mesh_core::message::{HeaderValue, Message, PublishId, names};
 use mesh_core::name::ConsumerName;
@@ -49,7 +50,7 @@ impl Entry {
         Self { id, letter: DeadLetter::parse(&message), message }
     }
 
-    /// Removes the event's headers and body.
+    /// Removes the event's body, and its headers except for its ID.
     fn without_event(self) -> Self {
         let metadata = [
             names::DEAD_SUBJECT,
@@ -62,7 +63,7 @@ impl Entry {
             names::DEAD_TIME,
         ];
         let mut headers = self.message.headers().clone();
-        headers.retain(|name, _| metadata.iter().any(|known| known.as_str() == name));
+        headers.retain(|name, _| name == EVENT_ID || metadata.iter().any(|it| it.as_str() == name));
         Self::new(self.id, Message::new(self.message.subject().clone(), "").with_headers(headers))
     }
 

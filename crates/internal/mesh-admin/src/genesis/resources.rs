@@ -90,6 +90,10 @@ pub struct ConsumerStatus {
     pub has_subscriber: Option<bool>,
     /// Whether the consumer is paused.
     pub paused: bool,
+    /// Whether its module has only retried events for 30 s, and finished none. Only NATS shows that,
+    /// and only for a module that is not ordered.
+    #[serde(default)]
+    pub failing: bool,
     /// For an event consumer, the number of its dead letters among those that were read.
     pub dead_letters: Option<u64>,
     /// For an event consumer with a backlog, the age in seconds of its oldest unsettled event.
@@ -136,6 +140,7 @@ impl ConsumerStatus {
             deliveries: state.and_then(|state| state.deliveries),
             has_subscriber: state.and_then(|state| state.has_subscriber),
             paused: state.is_some_and(|state| state.paused),
+            failing: false,
             dead_letters: None,
             oldest_unsettled_seconds: oldest
                 .map(|event| now.saturating_since(event.time).as_secs()),

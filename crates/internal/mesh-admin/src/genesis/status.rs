@@ -1,6 +1,7 @@
 //! A read-only health report of a mesh's streams and consumers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -15,6 +16,10 @@ use super::alarms::{capacity, dead_letters};
 use super::replication::Replication;
 use super::resources::{CONCURRENT_REQUESTS, ConsumerStatus, DeadLetters, StreamStatus};
 use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
+
+/// How often a consumer is read to find out whether it is retrying, and the pause in between.
+const RETRY_READINGS: u32 = 4;
+const RETRY_READING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of a bus. It is gathered by separate requests and is not an atomic snapshot.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -90,19 +95,8 @@ impl Status {
             alarms.extend(replication.iter().flat_map(Replication::alarms));
             alarms.extend(streams.iter().filter_map(capacity::stream_usage));
             let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
-            for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
-                let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
-                let since_ack = floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?)));
-                let progress = Progress {
-                    status,
-                    config: spec.config,
-                    since_ack,
-                    is_retrying: floor.is_some_and(|floor| floor.retrying),
-                    delivery: genesis.delivery.get(&spec.reference.consumer).copied(),
-                };
-                alarms.extend(progress.alarm());
-                alarms.extend(capacity::expiry(status, max_age));
-            }
+            alarms.extend(check_progress(genesis, connection, &mut consumers, &floors, now).await?);
+            alarms.extend(consumers.iter().filter_map(|status| capacity::expiry(status, max_age)));
             if let Some(listed) = listed {
                 alarms.extend(capacity::trimming(genesis, connection, listed).await?);
             }
@@ -122,6 +116,47 @@ impl Status {
             })
         })
     }
+}
+
+/// Returns the alarms about late consumers, and marks those that are failing.
+///
+/// The broker shows retries only while the module asks for more events, which it does not do between
+/// two requests. A consumer that may be failing is therefore read several times.
+async fn check_progress(
+    genesis: &Genesis<'_>,
+    connection: &Connection,
+    consumers: &mut [ConsumerStatus],
+    floors: &BTreeMap<&Resource, &AckFloor>,
+    now: Timestamp,
+) -> Result<Vec<Alarm>, GenesisError> {
+    let mut all = Vec::new();
+    for (status, spec) in consumers.iter().zip(genesis.topology.consumers()) {
+        let floor = floors.get(&Resource::Consumer(spec.reference.clone()));
+        all.push(Progress {
+            status,
+            config: spec.config,
+            since_ack: floor.and_then(|floor| Some(now.saturating_since(floor.last_ack?))),
+            is_retrying: floor.is_some_and(|floor| floor.retrying),
+            delivery: genesis.delivery.get(&spec.reference.consumer).copied(),
+        });
+    }
+    for _ in 1..RETRY_READINGS {
+        if !all.iter().any(|it| it.may_be_failing() && !it.is_retrying) {
+            break;
+        }
+        connection.clock().sleep(RETRY_READING_INTERVAL).await;
+        let floors = connection.administration()?.ack_floors(StreamName::Events).await?;
+        let retrying =
+            BTreeSet::from_iter(floors.into_iter().filter(|it| it.retrying).map(|it| it.consumer));
+        for progress in &mut all {
+            progress.is_retrying |=
+                retrying.contains(&Resource::Consumer(progress.status.consumer.clone()));
+        }
+    }
+    let alarms = all.iter().filter_map(Progress::alarm).collect();
+    let failing = Vec::from_iter(all.iter().map(Progress::is_failing));
+    consumers.iter_mut().zip(failing).for_each(|(status, failing)| status.failing = failing);
+    Ok(alarms)
 }
 
 /// Reports the AMQP queues that exist, but whose length is unknown. No event in them is delivered.

@@ -138,6 +138,9 @@ pub struct NodeStatus {
     pub is_current: bool,
     /// What the node is waiting for, or why it has failed.
     pub detail: Option<String>,
+    /// Whether the node has failed only because some of its `modules` have.
+    #[serde(default)]
+    pub has_failed_modules: bool,
     /// Whether the node is enrolled and has been silent for 30 s while the controller was running.
     pub is_quiet: bool,
     /// The seconds since the last heartbeat or report, if there was one since the controller started.

@@ -97,6 +97,15 @@ impl Controller {
         Ok(controller)
     }
 
+    /// Makes the next controller of `store` generate a new signing key. Hosts refuse its declarations
+    /// until they have joined again. No controller may be running.
+    ///
+    /// # Errors
+    /// Fails if the store is unavailable.
+    pub async fn discard_key(store: &dyn ControlStore) -> Result<(), PortError> {
+        store.commit(vec![(CONTROLLER_RECORD.to_owned(), None)]).await
+    }
+
     async fn load(ports: Ports) -> Result<Self, PortError> {
         let corrupt = |key: &str| format!("the record {key} is corrupt; restore a backup");
         let mut records = ports.store.load().await?;

@@ -90,12 +90,15 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now, access: Inspe
     let mut node_state = NodeState::NotEnrolled;
     let mut detail = None;
     let mut is_current = false;
+    let mut has_failed_modules = false;
     if let Some((record, host)) = state.nodes.get(name).zip(host) {
         let applied =
             check_declaration(plan, host).and(check_secrets(state, name, plan, record, access));
         is_current = applied.is_ok();
         let confirmed = applied.and(check_heartbeat(state, name, host));
-        let running = check_node(state, name, now).and_then(|()| check_modules(state, plan, host));
+        let modules = check_node(state, name, now).map(|()| check_modules(state, plan, host));
+        has_failed_modules = matches!(&modules, Ok(Err(obstacle)) if obstacle.is_failure());
+        let running = modules.and_then(|modules| modules);
         // A failed module takes precedence, because it may be the provider of a missing grant.
         let has_failed = running.as_ref().is_err_and(Obstacle::is_failure);
         let result = if has_failed { running } else { confirmed.and(running) };
@@ -126,6 +129,7 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now, access: Inspe
         state: node_state,
         is_current,
         detail,
+        has_failed_modules,
         is_quiet: state.is_quiet(name, now),
         last_seen_secs: last_seen.map(|seen| now.monotonic.saturating_sub(seen).as_secs()),
         broker: host.and_then(|host| host.broker.clone()),
@@ -216,6 +220,7 @@ fn check_secrets(
 /// Checks that each module runs its target release. A failure precedes a pending start.
 fn check_modules(state: &State, plan: &NodePlan, host: &HostRecord) -> Result<(), Obstacle> {
     let mut result = Ok(());
+    let mut failures = Vec::new();
     for (module, user) in &plan.modules {
         let name = &module.name;
         let Some(target) = rollout::target(state, name).filter(|_| user.is_some()) else {
@@ -230,10 +235,10 @@ fn check_modules(state: &State, plan: &NodePlan, host: &HostRecord) -> Result<()
             Some((ModuleState::Running, _)) => {}
             Some((ModuleState::Failed, error)) => {
                 let error = error.unwrap_or("no reason reported");
-                return Err(Obstacle::failed(format!("module {name} failed: {error}")));
+                failures.push(format!("module {name} failed: {error}"));
             }
             _ => result = pending(format!("waiting for {name} to be ready")),
         }
     }
-    result
+    if failures.is_empty() { result } else { Err(Obstacle::failed(failures.join("; "))) }
 }

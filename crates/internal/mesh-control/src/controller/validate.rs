@@ -108,8 +108,7 @@ pub(super) fn enrolment(
 
 pub(super) fn can_enrol(state: &State, name: &NodeName) -> Result<(), String> {
     ensure(state.plans.contains_key(name), format_args!("node {name} is not in the applied mesh"))?;
-    ensure(state.host(name).is_none(), format_args!("node {name} is already enrolled"))?;
-    ensure(!state.desired.frozen, "nodes cannot join during a cutover")
+    ensure(state.host(name).is_none(), format_args!("node {name} is already enrolled"))
 }
 
 pub(super) fn membership(
@@ -120,8 +119,14 @@ pub(super) fn membership(
 ) -> Result<Membership, String> {
     let user = state.plans.get(name).and_then(|plan| plan.host.as_ref());
     let user = user.ok_or_else(|| format!("the host of node {name} has no credential"))?;
-    let credential = Sealed::new(&user.credential, keys).map_err(|error| error.to_string())?;
-    Ok(Membership { node: name.clone(), credential, controller_key })
+    let seal = |document| Sealed::new(document, keys).map_err(|error| error.to_string());
+    let staged = user.staged.as_ref().map(seal).transpose()?;
+    Ok(Membership {
+        node: name.clone(),
+        credential: seal(&user.credential)?,
+        staged,
+        controller_key,
+    })
 }
 
 pub(super) fn new_build(state: &State, build: &NewBuild) -> Result<(), String> {

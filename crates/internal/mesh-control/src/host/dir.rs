@@ -128,7 +128,7 @@ impl HostDir {
     /// # Errors
     /// [`HostError::OtherNode`], [`HostError::Invalid`] or [`HostError::File`].
     pub fn join(&self, membership: &Membership) -> Result<(), HostError> {
-        let Membership { node, credential, controller_key } = membership;
+        let Membership { node, credential, staged, controller_key } = membership;
         self.check_node(node)?;
         if self.record.lock().membership.as_ref() == Some(membership) {
             return Ok(());
@@ -141,6 +141,9 @@ impl HostDir {
             // The old declaration would restore revoked credentials.
             self.update(|record| record.declared = None)?;
             write(&path, &credential)?;
+        }
+        if let Some(staged) = staged {
+            write(&staged_path(&path), &open_credential(staged, &self.sealing, &user)?)?;
         }
         self.update(|record| record.membership = Some(membership.clone()))
     }
@@ -161,6 +164,11 @@ impl HostDir {
         change(&mut changed);
         write_json(&self.root.join(RECORD), &changed).map(|()| *record = changed)
     }
+}
+
+/// Returns the path of a credential's `.move` file.
+pub(super) fn staged_path(credential: &Path) -> PathBuf {
+    credential.with_added_extension("move")
 }
 
 /// Fails if another user could plant keys, or a declaration whose commands the host would run.

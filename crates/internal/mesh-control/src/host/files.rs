@@ -8,7 +8,7 @@ use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
 
-use super::dir::{Declared, create_dir, open_credential, write};
+use super::dir::{Declared, create_dir, open_credential, staged_path, write};
 use super::{HostDir, HostError};
 use crate::messages::ModuleSpec;
 
@@ -86,10 +86,6 @@ pub(super) fn open_secrets(
         Ok((name.clone(), sealed.open(&dir.sealing).map_err(HostError::invalid)?))
     });
     secrets.collect()
-}
-
-fn staged_path(credential: &Path) -> PathBuf {
-    credential.with_added_extension("move")
 }
 
 fn list(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -77,7 +77,8 @@ impl Fixture {
         let dir = HostDir::open(&root).unwrap();
         let credential = credential(&dir, "host", "-");
         let controller_key = key.verifying_key();
-        dir.join(&Membership { node: node("n1"), credential, controller_key }).unwrap();
+        dir.join(&Membership { node: node("n1"), credential, staged: None, controller_key })
+            .unwrap();
         let broker = mesh.clone();
         let clock = Arc::clone(mesh.controller().clock());
         let connect = move || std::future::ready(broker.connect(host("n1")));
@@ -388,7 +389,7 @@ async fn enrolment_with_rebuilt_controller_repeats_and_ignores_foreign_replies()
             .await;
         let credential = credential(dir, "host", "-");
         let controller_key = key.verifying_key();
-        let membership = Membership { node: node("n1"), credential, controller_key };
+        let membership = Membership { node: node("n1"), credential, staged: None, controller_key };
         reply(&fixture, dir.keys(), EnrolmentDecision::Accepted(membership.into()), &key).await;
     };
     tokio::join!(enrol(dir, &token, &connection, None), controller).0.unwrap();
@@ -426,7 +427,7 @@ async fn joining_with_same_credential_keeps_declaration() {
         fixture
             .host
             .dir
-            .join(&Membership { node: node("n1"), credential, controller_key })
+            .join(&Membership { node: node("n1"), credential, staged: None, controller_key })
             .unwrap();
         assert_eq!(fixture.host.dir.record.lock().declared.is_some(), is_kept);
     }

@@ -61,6 +61,34 @@ impl FileCredentials {
             .map_err(|error| StoreError::Io(self.backups.clone(), error))
     }
 
+    /// Passes on a new secret of `user`, after either of its credentials has been replaced. The user
+    /// keeps its phase, and a promoted one keeps reading its NATS credential. A user that the cutover
+    /// has not touched is left alone.
+    ///
+    /// # Errors
+    /// Fails if a credential cannot be read or written.
+    pub fn refresh(&self, user: &Principal) -> Result<(), StorageError> {
+        let staged = staged(&self.from, user);
+        if !file(&self.to, user).try_exists()? {
+            // The new credential is encrypted, so the user cannot follow the cutover any more.
+            if staged.try_exists()? {
+                fs::remove_file(staged)?;
+            }
+            return Ok(());
+        }
+        if file(&self.backups, user).try_exists()? {
+            if let Ok(source) = read_own(&self.from, user, Broker::RabbitMq) {
+                write(&file(&self.backups, user), &source)?;
+            }
+            self.replace(user, &self.pair(user)?.1)
+        } else if staged.try_exists()? {
+            let phase = read_credential(&staged)?.phase();
+            self.write_staged(user, &self.pair(user)?.1.with_phase(phase))
+        } else {
+            Ok(())
+        }
+    }
+
     /// Returns the user's RabbitMQ credential and its NATS credential. Both have the same mesh ID,
     /// so that they select the same deduplication store.
     fn pair(&self, user: &Principal) -> Result<(Credential, Credential), String> {

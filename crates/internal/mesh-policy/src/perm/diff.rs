@@ -255,7 +255,7 @@ fn grant_diffs<'c>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SettingDiff {
-    /// The field's path within `[bus]`, or `people.inspect`.
+    /// The field's path within `[bus]`, or else `people.inspect` or `credentials`.
     pub field: &'static str,
     /// The old value.
     pub old: String,
@@ -278,6 +278,7 @@ impl fmt::Display for SettingDiff {
 fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     let legacy = legacy_diff(old.mesh().file(), new.mesh().file());
     let inspect = inspect_diffs(old.mesh().file(), new.mesh().file());
+    let paths = path_diffs(old.mesh().file(), new.mesh().file());
     let old = old.bus();
     let new = new.bus();
     let changed = setting_values(old)
@@ -305,7 +306,28 @@ fn setting_diffs(old: &Composition, new: &Composition) -> Vec<SettingDiff> {
     }
     settings.extend(legacy);
     settings.extend(inspect);
+    settings.extend(paths);
     settings
+}
+
+/// Returns the changed paths of files with secrets. Other users may be able to read a new place.
+fn path_diffs(old: &MeshFile, new: &MeshFile) -> Vec<SettingDiff> {
+    let adopted = |file: &MeshFile| file.bus.adopted.clone();
+    let mut paths = vec![("credentials", old.credentials.clone(), new.credentials.clone())];
+    if let Some((old, new)) = adopted(old).zip(adopted(new)) {
+        paths.push(("adopted.accounts", old.accounts, new.accounts));
+        paths.push(("adopted.creds", old.creds, new.creds));
+    }
+    let changed = paths.into_iter().filter(|(_, old, new)| old != new);
+    let diffs = changed.map(|(field, old, new)| {
+        // The default is in the private state directory.
+        let widens = new.is_some();
+        let [old, new] = [old, new].map(|path| path.unwrap_or_else(|| "the default".to_owned()));
+        let explanation =
+            widens.then_some("whoever can read that path gets the secrets or hashes in it");
+        SettingDiff { field, old, new, widens, explanation }
+    });
+    diffs.collect()
 }
 
 /// The controller enforces these grants, so they are not among the broker's permissions.

@@ -27,9 +27,10 @@ pub(crate) struct Bus {
 enum Command {
     /// Write the broker's configuration to a file, without contacting the broker.
     ///
-    /// The file holds RabbitMQ's definitions, a nats-server.conf, or the accounts for an adopted
-    /// server, with password hashes. It describes the mesh files as last applied, or the current ones
-    /// if they never were. Users that have no credential yet get one.
+    /// The file holds RabbitMQ's definitions, the accounts for an adopted server, or the
+    /// nats-server.conf of a federation without nodes, with password hashes. It describes the mesh
+    /// files as last applied, or the current ones if they never were. Users that have no credential
+    /// yet get one.
     Export {
         /// The file to write, with mode 600.
         file: PathBuf,
@@ -75,7 +76,7 @@ pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
         Command::Run(args) => return block_on(run::run(args, shell)),
         Command::Export { file, first_install, mesh } => {
             let approvals = Vec::from_iter(first_install.then_some(Approval::Install));
-            let issued = block_on(mesh.project(shell)?.export(file, &approvals))?;
+            let issued = block_on(mesh.project_to_change(shell)?.export(file, &approvals))?;
             shell.print(&Exported { file, issued })?;
         }
         Command::Certificate { step, mesh, wait } => {
@@ -86,7 +87,7 @@ pub(crate) fn run(args: &Bus, shell: &mut Shell) -> Result<Exit, Failure> {
                 Step::Finish => CertificateStep::Finish,
                 Step::Rollback => CertificateStep::Rollback,
             };
-            let project = mesh.project(shell)?.with_timeout(wait.timeout);
+            let project = mesh.project_to_change(shell)?.with_timeout(wait.timeout);
             let report = block_on(project.rotate_certificate(step))?;
             shell.print(&Rotation(report))?;
         }

@@ -83,12 +83,16 @@ struct RestartArgs {
 }
 
 pub(crate) fn run(args: &CutoverArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let mut cutover = args.mesh.project(shell)?.with_timeout(args.wait.timeout).cutover();
+    let project = args.mesh.project(shell)?.with_timeout(args.wait.timeout);
+    let only_reads = matches!(args.verb, Verb::Plan(_) | Verb::Status | Verb::Retire { .. });
+    if !only_reads {
+        shell.audit(&project);
+    }
+    let mut cutover = project.cutover();
     if let Verb::Plan(users) | Verb::Arm(users) = &args.verb {
         cutover = cutover.with_restart_only(users.restart_only.clone());
     }
     let exit = until_interrupted(execute(&args.verb, &cutover, shell))?;
-    let only_reads = matches!(args.verb, Verb::Plan(_) | Verb::Status | Verb::Retire { .. });
     if exit == Exit::Interrupted && !only_reads {
         shell.print_note("interrupted; repeat the command to complete it");
     }

@@ -22,10 +22,12 @@ use mesh_sdk::{Broker, OutgoingEvent, PublishError};
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use crate::client::{ClientArgs, JsonInput, Role};
+use crate::args::MeshArgs;
+use crate::client::{JsonInput, Role};
 use crate::runtime::{self, until_interrupted};
+use crate::select::{ClientArgs, Options, Selected, UrlArgs};
 use crate::shell::{CommandOutput, Exit, Failure, Shell, json};
-use crate::standalone::{Bus, BusArgs, UrlArgs};
+use crate::standalone::Bus;
 
 /// Publish an event, or watch events as they are published.
 #[derive(Debug, Args)]
@@ -66,7 +68,9 @@ struct TailArgs {
     #[arg(long, value_name = "N")]
     count: Option<NonZeroU64>,
     #[command(flatten)]
-    bus: BusArgs,
+    mesh: MeshArgs,
+    #[command(flatten)]
+    url: UrlArgs,
 }
 
 pub(crate) fn run(args: &EventArgs, shell: &mut Shell) -> Result<Exit, Failure> {
@@ -107,8 +111,13 @@ async fn connect_as_emitter(
     args: &PublishArgs,
     shell: &mut Shell,
 ) -> Result<(Connection, EventName), Failure> {
-    let Some(bus) = args.url.select(args.client.given(), shell)? else {
-        return Ok((args.client.resolve(Role::Module)?.connect().await?, args.event.clone()));
+    let options = Options { mesh: None, url: Some(&args.url), client: Some(&args.client) };
+    let bus = match options.select(Role::Module, shell)? {
+        Selected::Url(bus) => bus,
+        Selected::Credential(files) => return Ok((files.connect().await?, args.event.clone())),
+        Selected::Directory(_) => {
+            return Err(Failure::new("only a module can publish an event", Role::Module.hint()));
+        }
     };
     let (module, name) = args.event.as_str().split_once('.').unwrap_or_default();
     let (Ok(module), Ok(name)) = (module.parse(), name.parse()) else {
@@ -168,10 +177,18 @@ impl fmt::Display for Published {
 
 /// Installs no signal handler, so Ctrl-C also ends a blocked write. Nothing needs cleaning up.
 fn tail(args: &TailArgs, shell: &mut Shell) -> Result<Exit, Failure> {
-    let bus = args.bus.select(shell)?;
-    if let Bus::Managed(project) = &bus {
-        note_unmatched(&args.patterns, project, shell);
-    }
+    let options = Options { mesh: Some(&args.mesh), url: Some(&args.url), client: None };
+    let bus = match options.select(Role::Person, shell)? {
+        Selected::Directory(project) => {
+            note_unmatched(&args.patterns, &project, shell);
+            Bus::Managed(project)
+        }
+        Selected::Url(bus) => Bus::Standalone(bus),
+        Selected::Credential(_) => {
+            let hint = "run this command on the controller's machine, with --mesh";
+            return Err(Failure::new("a person's credential cannot read events", hint));
+        }
+    };
     let (items, mut receiver) = tokio::sync::mpsc::channel(64);
     let feed = Feed { items, bus };
     let runtime = runtime::new()?;

@@ -15,9 +15,10 @@ use rmcp::transport::stdio;
 use server::Server;
 use tools::MeshTools;
 
-use crate::client::{ClientArgs, Role};
+use crate::client::Role;
+use crate::select::{ClientArgs, Options, Selected};
 use crate::shell::{Exit, Failure, Shell};
-use crate::{log, runtime};
+use crate::{log, runtime, standalone};
 
 /// Serve your tools to an MCP client on stdin and stdout.
 ///
@@ -28,8 +29,18 @@ pub(crate) struct McpArgs {
     client: ClientArgs,
 }
 
-pub(crate) fn run(args: &McpArgs, _shell: &mut Shell) -> Result<Exit, Failure> {
-    let tools = Arc::new(MeshTools::new(args.client.resolve(Role::Person)?));
+pub(crate) fn run(args: &McpArgs, shell: &mut Shell) -> Result<Exit, Failure> {
+    let options = Options { client: Some(&args.client), ..Options::default() };
+    let files = match options.select(Role::Person, shell)? {
+        Selected::Credential(files) => files,
+        Selected::Url(_) => return Err(standalone::no_catalogue()),
+        // The operator may call every tool, and nobody has decided to give an agent that.
+        Selected::Directory(_) => {
+            let message = "`mesh mcp` does not act as the operator of this directory's mesh";
+            return Err(Failure::new(message, Role::Person.hint()));
+        }
+    };
+    let tools = Arc::new(MeshTools::new(files));
     log::enable_by_default();
     let runtime = runtime::new()?;
     let result = runtime.block_on(async {

@@ -12,14 +12,14 @@ const AFTER_HELP: &str = "\
 Exit codes:
   0  no permission is widened
   1  a permission is widened
-  2  the files cannot be read";
+  2  a file is invalid or cannot be read";
 
 /// Show the permissions that a change of the mesh files grants and removes.
 ///
 /// Permissions are compared by the subjects they cover, not by their spelling. A permission is
 /// widened if it allows something new. New users, higher limits, weaker account isolation, a module's
-/// first `[run]` and a new source of a secret also count as widening. Changed commands are listed,
-/// but the code that they run is not checked.
+/// first `[run]`, a new source of a secret and a new place for the credentials also count as
+/// widening. Changed commands are listed, but the code that they run is not checked.
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct DiffArgs {
@@ -34,6 +34,8 @@ pub(super) struct DiffArgs {
 pub(super) fn run(args: &DiffArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let old = MeshFiles::read(&args.old)?;
     let new = MeshFiles::read(&args.new)?;
+    // An invalid manifest grants nothing, so it would hide what it is meant to grant.
+    old.require_valid().and_then(|()| new.require_valid())?;
     let output = compare(&old, &new);
     shell.print(&output)?;
     if new.mesh().modules().any(|module| module.manifest.run.is_some()) {

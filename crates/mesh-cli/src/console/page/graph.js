@@ -18,6 +18,7 @@ export function health(consumer) {
   if (!consumer.exists) return ["bad", "missing"];
   if (consumer.paused) return ["warn", "paused"];
   if (consumer.has_subscriber === false) return [consumer.pending > 0 ? "bad" : "idle", "no subscriber"];
+  if (consumer.failing) return ["bad", "failing"];
   if (consumer.oldest_unsettled_seconds >= 30) return ["warn", "behind"];
   return consumer.dead_letters > 0 ? ["warn", "dead letters"] : ["good", "subscribed"];
 }
@@ -69,7 +70,9 @@ function summarise(flows, consumers) {
     const conditions = own.map(health).sort(([a], [b]) => TONES.indexOf(a) - TONES.indexOf(b));
     const [tone, condition] = conditions[0] ?? ["idle", null];
     const total = (key) => sum(own.map((it) => it[key]));
-    return [name, { name, tone, condition, rate: total("rate"), pending: total("pending") }];
+    // The deliveries of a failing module are retries, and would make it look like the busiest.
+    const rate = condition === "failing" ? null : total("rate");
+    return [name, { name, tone, condition, rate, pending: total("pending") }];
   };
   return new Map(Object.entries(flows.modules).map(toModule));
 }

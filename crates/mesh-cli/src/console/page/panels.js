@@ -49,7 +49,7 @@ export function tiles(state, status) {
 }
 
 export function alarms(state, status) {
-  const notes = [status.warning, status.unenforced, status.unverified, status.certificate];
+  const notes = [status.certificate];
   if (status.unapplied) notes.push("the mesh files have changed; run `mesh apply`");
   const all = [...status.alarms, ...notes.filter(Boolean).map((message) => ({ severity: "info", message }))];
   if (all.length === 0) return null;

@@ -74,6 +74,17 @@ impl Drop for Console {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn other_addresses_are_served_only_in_a_container() {
+    for option in ["--color=never", "--in-container"] {
+        let arguments = ["console", "--url=nats://127.0.0.1:1", "--port=0", option];
+        let console = Console::start(&TestDir::new("console-container"), &arguments);
+        let other = TcpStream::connect(console.address.replace("127.0.0.1", "127.0.0.2"));
+        assert_eq!(other.is_ok(), option == "--in-container");
+    }
+}
+
+#[test]
 fn only_local_requests_with_the_token_are_answered() {
     let console = Console::start(&TestDir::new("console-security"), &["demo", "--console"]);
     assert!(console.address.starts_with("127.0.0.1:"));

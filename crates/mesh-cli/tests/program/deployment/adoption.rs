@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::*;
 
-const INCLUDE: &str = "include \"mesh-accounts.conf\"";
+pub(super) const INCLUDE: &str = "include \"mesh-accounts.conf\"";
 const ACCOUNTS_FILE: &str = ".mesh/mesh-accounts.conf";
 const CLAIMS_FILE: &str = ".mesh/mesh-accounts.json";
 const WITHOUT_WAITING: &str = "--timeout 0s";
@@ -41,12 +41,10 @@ fn adopt(project: &Project, server: &NatsServer) {
 
 /// Runs a command, and calls `act` whenever it waits for the server's owner. Returns its exit code
 /// and output.
-async fn run_with_owner(
-    project: &Project,
-    parts: &[&str],
+pub(super) async fn run_with_owner(
+    mut command: Command,
     mut act: impl AsyncFnMut(),
 ) -> (i32, String) {
-    let mut command = project.command(parts);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut output = String::new();
     for line in BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap) {
@@ -90,10 +88,10 @@ async fn start_on_rabbitmq(project: &Project, node: &str) -> impl Sized + use<> 
 }
 
 /// A third party's server, with a stream, a consumer and a client.
-struct SharedServer {
-    server: NatsServer,
+pub(super) struct SharedServer {
+    pub(super) server: NatsServer,
     client: RawNats,
-    project: Project,
+    pub(super) project: Project,
 }
 
 impl SharedServer {
@@ -105,7 +103,7 @@ impl SharedServer {
             .with(format!("accounts {{\n{shop}\n{more_accounts}\n}}"))
     }
 
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let project = Project::new("");
         let server = NatsServer::launch(Self::config(&project, "")).await.unwrap();
         adopt(&project, &server);
@@ -129,13 +127,14 @@ impl SharedServer {
         serde_json::from_slice(&reply.body).unwrap()
     }
 
-    async fn reload(&self, more_accounts: &str) {
+    pub(super) async fn reload(&self, more_accounts: &str) {
         self.server.reload(Self::config(&self.project, more_accounts)).await.unwrap();
     }
 
     /// Runs a command that must succeed, and reloads the server whenever it asks for that.
     async fn follow(&self, parts: &[&str]) {
-        let (code, output) = run_with_owner(&self.project, parts, || self.reload(INCLUDE)).await;
+        let (code, output) =
+            run_with_owner(self.project.command(parts), || self.reload(INCLUDE)).await;
         assert!(code == 0 && output.contains("reload"), "{parts:?}: {output}");
     }
 
@@ -408,7 +407,8 @@ impl RemoteCluster {
 
     /// Runs a command that must succeed. Returns its output, and the number of changes that it needed.
     async fn follow(&self, parts: &[&str]) -> (String, usize) {
-        let (code, output) = run_with_owner(&self.project, parts, || self.install(0..3)).await;
+        let (code, output) =
+            run_with_owner(self.project.command(parts), || self.install(0..3)).await;
         assert_eq!(code, 0, "{parts:?}: {output}");
         (output, self.changes.take())
     }
@@ -457,7 +457,8 @@ async fn full_tier_remote_cluster_needs_one_reload_per_change_and_every_member_c
 
     // A member that does not answer may still admit a revoked user.
     remote.cluster.members()[2].pause().unwrap();
-    let (code, output) = run_with_owner(project, &[REVOKE, "mail"], || remote.install(0..2)).await;
+    let (code, output) =
+        run_with_owner(project.command(&[REVOKE, "mail"]), || remote.install(0..2)).await;
     assert_eq!(code, 1, "{output}");
     assert_contains!(output, "only n1, n2 answered");
     project.assert_denied(MAIL_FILE).await;
@@ -542,7 +543,7 @@ async fn full_tier_broken_path_from_the_modules_to_the_streams_is_reported_and_r
     assert_contains!(status, "does not pass between the accounts", "critical: no stream receives");
     assert_contains!(project.metrics(), r#"kind="server",severity="critical""#);
     let accounts = shared.accounts();
-    let (code, output) = run_with_owner(project, &[APPLY], || shared.reload(INCLUDE)).await;
+    let (code, output) = run_with_owner(project.command(&[APPLY]), || shared.reload(INCLUDE)).await;
     assert_ne!(shared.accounts(), accounts);
 
     // The streams have not survived the reload without their account either.
@@ -617,10 +618,12 @@ async fn backup_without_the_accounts_file_never_installs_empty_accounts() {
 }
 
 /// A server with JWT accounts, whose owner follows the mesh's export.
-struct JwtServer {
-    server: NatsServer,
+pub(super) struct JwtServer {
+    pub(super) server: NatsServer,
     operator: Operator,
-    project: Project,
+    pub(super) project: Project,
+    /// The users whose latest JWTs the owner has revoked.
+    revoked: Vec<String>,
 }
 
 impl JwtServer {
@@ -628,13 +631,13 @@ impl JwtServer {
         NatsConfig::new().jetstream().tls(project.certificate.clone()).with(settings)
     }
 
-    async fn start() -> Self {
+    pub(super) async fn start() -> Self {
         let project = Project::new("");
         let mut operator = Operator::default();
         let config = Self::config(&project, &operator.configuration([]));
         let server = NatsServer::launch(config).await.unwrap();
         adopt_remotely(&project, &server, &format!("creds = 'jwts'\n{}", pin(&project)));
-        Self { server, operator, project }
+        Self { server, operator, project, revoked: Vec::new() }
     }
 
     fn export(&self) -> Value {
@@ -663,6 +666,23 @@ impl JwtServer {
     async fn push(&mut self, export: &Value) {
         let config = self.next_config(export);
         self.server.reload(config).await.unwrap();
+    }
+
+    /// Issues and revokes whatever the export asks for, and pushes the accounts.
+    pub(super) async fn follow_export(&mut self) {
+        let export = self.export();
+        let name = |user: &Value| user["name"].as_str().unwrap().to_owned();
+        for user in export["users"].as_array().unwrap() {
+            let has_file = self.project.path(user["creds"].as_str().unwrap()).exists();
+            if !has_file || self.revoked.contains(&name(user)) {
+                self.issue(&json!({ "users": [user] }), "");
+            }
+        }
+        self.revoked = export["revoked"].as_array().unwrap().iter().map(name).collect();
+        self.revoked.iter().for_each(|user| self.operator.revoke(user));
+        // A reload updates the accounts in any order, but the exporting one must come first.
+        self.push(&export).await;
+        self.push(&export).await;
     }
 
     async fn push_to(&mut self, members: &[NatsServer], export: &Value) {
@@ -734,7 +754,6 @@ async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them()
     jwts.issue(&jwts.export(), "n1.mail");
     jwts.project.ok(&[APPLY]);
 
-    assert_contains!(jwts.project.fails(&[ROTATE, "mail"]), "cannot rotate JWTs");
     assert_contains!(jwts.project.fails(&[REVOKE, "mail", WITHOUT_WAITING]), "revoke n1.mail");
     jwts.operator.revoke("n1.mail");
     jwts.push(&export).await;

@@ -69,7 +69,7 @@ fn one_account_layout_is_warned_about() {
     ));
     let _supervisor = project.start();
     assert_contains!(project.ok(&[APPLY]), "all users share one account");
-    assert_contains!(project.run(1, &["status"]), "warning: all users share one account");
+    assert_contains!(project.run(1, &["status"]), "note: all users share one account");
 }
 
 /// A server that is killed while it creates a stream leaves a directory that it cannot recover.

@@ -8,7 +8,7 @@ use super::*;
 const GUIDE: &str = include_str!("../../../../../docs/guides/cluster.md");
 
 /// Returns the guide with free ports and faster reloads.
-fn guide_with(ports: &[Port; 13]) -> String {
+pub(super) fn guide_with(ports: &[Port; 13]) -> String {
     let originals = [42, 62, 72, 82].into_iter().flat_map(|kind| (1..=3).map(move |n| (kind, n)));
     let guide = GUIDE.replace("bus run --dir", "bus run --interval 50ms --dir");
     let moved_route = (62, 4);

@@ -134,7 +134,7 @@ fn issue_rejects_invalid_requests_without_a_change() {
         assert_contains!(project.fails_cleanly(&[ISSUE, args]), expected);
     }
     project.assert_not_leaked(&secret_key);
-    project.ok(&[ROTATE, "ada"]);
+    project.unconfirmed(&[ROTATE, "ada"]);
     assert!(project.accepts(ADA_FILE));
 }
 
@@ -154,7 +154,10 @@ fn rotation_changes_only_the_selected_user() {
     let project = Project::composed("");
     let config = project.config();
     let old = project.login(MAIL_FILE);
-    assert_contains!(project.ok(&[ROTATE, "mail"]), "rotated n1.mail: creds/n1.mail.json\n");
+    assert_contains!(
+        project.unconfirmed(&[ROTATE, "mail"]),
+        "rotated n1.mail: creds/n1.mail.json\n"
+    );
     assert!(project.accepts(MAIL_FILE) && project.login(MAIL_FILE) != old);
     assert_eq!(without_user(&project.config(), "mail.n1"), without_user(&config, "mail.n1"));
     assert_eq!(project.mode(MAIL_FILE), 0o600);
@@ -166,20 +169,20 @@ fn node_selection_excludes_revoked_users_and_realms() {
     let realm = "[[realms]]\nname = 'shop'\ngateways = ['n1']\noperators = ['n1']\n\
                  [[realms.components]]\nmodule = 'till'\nnodes = ['n1']";
     let project = Project::composed(realm);
-    project.ok(&[REVOKE, "builder.n1"]);
-    let report = project.json(0, &[ROTATE, "--node n1"]);
+    project.unconfirmed(&[REVOKE, "builder.n1"]);
+    let report = project.json(1, &[ROTATE, "--node n1"]);
     assert_eq!(
         (users(&report), &report["skipped"][0]["user"]),
         (vec!["host.n1", "n1.mail"], &json!("builder.n1"))
     );
     assert_eq!(
-        users(&project.json(0, &[REVOKE, "--node n1"])),
+        users(&project.json(1, &[REVOKE, "--node n1"])),
         ["builder.n1", "host.n1", "n1.mail"]
     );
     let output = project.ok(&[RESTORE, "--node n1"]);
     assert_contains!(output, "restored host.n1", "skipped builder.n1: it was revoked by name");
     assert!(!project.accepts("creds/builder.n1.json"));
-    project.ok(&[ROTATE, "builder.n1"]);
+    project.unconfirmed(&[ROTATE, "builder.n1"]);
     assert!(project.accepts("creds/builder.n1.json"));
 }
 
@@ -188,7 +191,7 @@ fn rotation_rejects_invalid_requests_without_a_change() {
     let project = Project::composed("");
     assert_contains!(project.fails_cleanly(&[ROTATE, "--node n9"]), "no node n9");
     assert_contains!(project.fails_cleanly(&[ROTATE, "mail.n1"]), "did you mean n1.mail?");
-    project.ok(&[ROTATE, "host.n1", &recipient()]);
+    project.unconfirmed(&[ROTATE, "host.n1", &recipient()]);
     assert_contains!(project.fails_cleanly(&[ROTATE, "host.n1"]), "would become plain");
     project.write(MAIL_FILE, project.read("creds/builder.n1.json"));
     assert_contains!(
@@ -219,7 +222,7 @@ fn rotation_killed_during_the_reload_resumes() {
     project.ok(&[APPLY]);
     assert!(project.accepts(MAIL_FILE));
 
-    project.ok(&[ROTATE, "n1.mail"]);
+    project.unconfirmed(&[ROTATE, "n1.mail"]);
     assert!(project.accepts(MAIL_FILE) && project.read(MAIL_FILE) == staged);
     assert!(!project.ok(&[LIST]).contains("interrupted") && !project.path(NEXT_FILE).exists());
 }
@@ -241,7 +244,7 @@ fn encrypted_rotation_resumes_after_a_kill_and_removes_the_plain_file() {
     let command = [ROTATE, "ada --recipient", &key];
     project.kill_during_reload(&command);
     let config = project.config();
-    project.ok(&command);
+    project.unconfirmed(&command);
     project.ok(&["credential open creds/person.ada.json.age --identity ada.key --out new.json"]);
     assert!(project.accepts("new.json") && project.config() == config);
     assert!(!project.path(ADA_FILE).exists());
@@ -257,7 +260,7 @@ fn stale_temporary_files_are_removed() {
     for name in stale.iter().chain(&foreign) {
         File::create(path(name)).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
     }
-    project.ok(&[ROTATE, "n1.mail"]);
+    project.unconfirmed(&[ROTATE, "n1.mail"]);
     assert!(
         !stale.iter().any(|name| path(name).exists())
             && foreign.iter().all(|name| path(name).exists())
@@ -274,16 +277,16 @@ fn revocation_survives_composing_until_it_is_restored() {
     );
     assert_contains!(project.fails_cleanly(&[REVOKE, "person.eve"]), "no user person.eve");
 
-    project.ok(&[REVOKE, "n1.mail"]);
+    project.unconfirmed(&[REVOKE, "n1.mail"]);
     assert_eq!(project.config(), without_user(&config, "mail.n1"));
     project.ok(&[APPLY]);
     assert!(!project.accepts(MAIL_FILE));
-    assert_contains!(project.ok(&[REVOKE, "n1.mail"]), "revoked n1.mail (unchanged)");
+    assert_contains!(project.unconfirmed(&[REVOKE, "n1.mail"]), "revoked n1.mail (unchanged)");
     project.ok(&[RESTORE, "n1.mail"]);
     assert_eq!(project.config(), config);
 
     project.ok(&[ISSUE, ADA_PLAIN]);
-    project.ok(&[REVOKE, "person.ada"]);
+    project.unconfirmed(&[REVOKE, "person.ada"]);
     assert_contains!(project.fails_cleanly(&[ISSUE, ADA_PLAIN]), "is revoked", "credential rotate");
 }
 
@@ -294,9 +297,9 @@ fn revocation_works_with_invalid_mesh_files_and_records() {
     project.write(".mesh/secrets/nats/host.n1.json", "{");
     fs::remove_file(project.path(".mesh/secrets/nats/mail.n1.json")).unwrap();
     let snapshot = project.edit(".mesh/applied.json", "nodes", "invalid");
-    project.ok(&[REVOKE, "--node n1"]);
+    project.unconfirmed(&[REVOKE, "--node n1"]);
     project.write(".mesh/applied.json", snapshot);
-    project.ok(&[REVOKE, "n1.mail"]);
+    project.unconfirmed(&[REVOKE, "n1.mail"]);
     assert!(!project.config().contains(".n1\""), "{}", project.config());
 
     project.write("mesh.toml", mesh);
@@ -329,7 +332,7 @@ fn changes_wait_for_a_locked_store() {
         let note = BufReader::new(child.stderr.as_mut().unwrap()).lines().next().unwrap().unwrap();
         assert_contains!(note, "waiting up to 150s", "(test)");
         drop(store);
-        assert!(child.wait().unwrap().success(), "{command:?}");
+        assert!(child.wait().unwrap().code() < Some(2), "{command:?}");
     }
     assert!(!project.accepts(MAIL_FILE));
 }
@@ -348,9 +351,9 @@ fn invalidated_secrets_are_removed_from_the_fallback_configuration() {
     project.fails(&[REVOKE, "host.n1"]);
     assert_removed("host.n1");
     fs::remove_file(project.bus().composed_file()).unwrap();
-    project.ok(&[REVOKE, "builder.n1"]);
+    project.unconfirmed(&[REVOKE, "builder.n1"]);
     assert_removed("builder.n1");
-    project.ok(&[ROTATE, "n1.mail"]);
+    project.unconfirmed(&[ROTATE, "n1.mail"]);
     assert_removed("mail.n1");
     project.edit("mesh.toml", ADA, "");
     project.ok(&[APPLY]);
@@ -360,7 +363,7 @@ fn invalidated_secrets_are_removed_from_the_fallback_configuration() {
 #[test]
 fn unreadable_fallback_blocks_every_change() {
     let project = Project::composed("");
-    project.ok(&[REVOKE, "builder.n1"]);
+    project.unconfirmed(&[REVOKE, "builder.n1"]);
     fs::create_dir(project.path(".mesh/bus/running.conf")).unwrap();
     for command in [[APPLY, ""], [ROTATE, "n1.mail"], [RESTORE, "builder.n1"], [ISSUE, ADA_PLAIN]] {
         assert_contains!(project.fails_cleanly(&command), "running.conf", "remove the file");
@@ -411,7 +414,7 @@ fn unapplied_edit_does_not_affect_a_rotation() {
     let project = Project::composed("");
     project.write("mail.toml", "name = ");
     assert_contains!(project.fails_cleanly(&[APPLY]), "mail.toml:");
-    assert_contains!(project.ok(&[ROTATE, "host.n1"]), "until `mesh apply`");
+    assert_contains!(project.unconfirmed(&[ROTATE, "host.n1"]), "until `mesh apply`");
     assert!(project.accepts(MAIL_FILE));
 }
 
@@ -421,7 +424,47 @@ fn credentials_follow_their_directory() {
     project.edit("mesh.toml", "'creds'", "'etc/mesh'");
     assert_contains!(project.ok(&[APPLY]), "restart the modules");
     assert!(project.accepts("etc/mesh/host.n1.json"));
-    assert_contains!(project.ok(&[ROTATE, "mail"]), "etc/mesh/n1.mail.json");
+    assert_contains!(project.unconfirmed(&[ROTATE, "mail"]), "etc/mesh/n1.mail.json");
     fs::remove_file(project.path("etc/mesh/n1.mail.json")).unwrap();
     assert_contains!(project.ok(&[APPLY]), "no credential file for n1.mail");
+}
+
+#[test]
+fn audit_log_has_each_change_survives_a_restore_and_reaches_a_new_machine() {
+    let project = Project::composed("");
+    project.ok(&["controller backup backup"]);
+    project.ok(&["operator keygen ada.key"]);
+    let secret = project.read("ada.key").lines().last().unwrap().to_owned();
+    project.fails(&[ROTATE, "mail --recipient", &secret]);
+    project.kill_during_reload(&[REVOKE, "mail"]);
+    for reading in [LIST, "apply --dry-run"] {
+        project.ok(&[reading]);
+    }
+    project.ok(&["controller restore backup"]);
+
+    let read = |project: &Project| {
+        let log = project.read(".mesh/audit.jsonl");
+        Vec::from_iter(log.lines().map(|line| {
+            let entry: Value = serde_json::from_str(line).unwrap();
+            assert!(entry["time"].is_string() && entry["uid"].is_u64() && entry["machine"] != "");
+            let arguments: Vec<String> =
+                serde_json::from_value(entry["arguments"].clone()).unwrap();
+            format!("{}: {}", arguments.join(" "), entry["result"].as_str().unwrap())
+        }))
+    };
+    let expected = [
+        "apply --yes: started",
+        "apply --yes: succeeded",
+        "credential rotate mail --recipient ***: started",
+        "credential rotate mail --recipient ***: failed",
+        "credential revoke mail: started",
+        "controller restore backup: started",
+        "controller restore backup: succeeded",
+    ];
+    assert_eq!(read(&project), expected);
+    assert_eq!(project.mode(".mesh/audit.jsonl"), 0o600);
+
+    let other = Project::new("");
+    other.ok(&["controller restore", project.path("backup").to_str().unwrap()]);
+    assert_eq!(read(&other)[..2], expected[..2]);
 }

@@ -1,8 +1,8 @@
 //! Tests of the commands that operate a mesh, and their fixture.
 #![allow(clippy::panic, clippy::future_not_send, reason = "test helpers")]
 
+mod access;
 mod adoption;
-
 mod brokers;
 mod bus;
 mod client;
@@ -13,6 +13,7 @@ mod formats;
 mod from_url;
 #[cfg(target_os = "linux")]
 mod kubernetes;
+mod leaked_keys;
 mod perm;
 mod plane;
 mod rabbitmq;
@@ -192,6 +193,14 @@ impl Project {
     #[track_caller]
     fn ok(&self, parts: &[&str]) -> String {
         self.run(0, parts)
+    }
+
+    /// Runs a command that removes access while no server is running.
+    #[track_caller]
+    fn unconfirmed(&self, parts: &[&str]) -> String {
+        let output = self.run(1, parts);
+        assert_contains!(&output, "not confirmed");
+        output
     }
 
     #[track_caller]

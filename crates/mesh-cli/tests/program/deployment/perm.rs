@@ -91,6 +91,32 @@ fn diff_reports_changed_consumers() {
 }
 
 #[test]
+fn diff_fails_for_invalid_files_and_counts_a_new_place_for_secrets() {
+    let adopted = format!("[bus.adopted]\nurl = 'tls://h'\nfingerprint = '{:064}'\n", 0);
+    let [old, new] = [(); 2].map(|()| {
+        let project = Project::new("");
+        let mesh = project.read("mesh.toml");
+        project.write("mesh.toml", format!("{}{adopted}", mesh.split("[bus]").next().unwrap()));
+        project
+    });
+    for (file, from, to, code, expected) in [
+        ("mail.toml", "emits", "emitz", 2, "mail.toml:3"),
+        ("mail.toml", "emits", "calls = ['x.y']\nemits", 2, "invalid manifests"),
+        ("mesh.toml", "'mail.toml'", "'missing.toml'", 2, "missing.toml"),
+        ("mesh.toml", "'creds'", "'/srv/www'", 1, "credentials: from creds to /srv/www"),
+        ("mesh.toml", "credentials = 'creds'", "", 0, "to the default"),
+        ("mesh.toml", "url =", "accounts = '/srv/www/a'\nurl =", 1, "bus.adopted.accounts"),
+    ] {
+        let original = new.edit(file, from, to);
+        assert_contains!(
+            new.run(code, &["perm diff", old.dir.path().to_str().unwrap(), "."]),
+            expected
+        );
+        new.write(file, original);
+    }
+}
+
+#[test]
 fn diff_and_apply_agree_on_what_a_run_table_widens() {
     let project = Project::composed("");
     project.write("own", "s3cr3t");
@@ -142,8 +168,14 @@ fn apply_issues_missing_credentials_once() {
 }
 
 #[test]
-fn export_is_private_and_follows_no_link() {
-    let project = Project::composed("");
+fn export_needs_a_mesh_without_nodes_is_private_and_follows_no_link() {
+    let project = Project::new("[[realms]]\nname = 'r'\ngateways = ['g']");
+    assert_contains!(project.fails(&["bus export own.conf"]), "`mesh up`", "adoption.md");
+    assert!(!project.path("creds").exists());
+
+    let mesh = project.read("mesh.toml");
+    project.write("mesh.toml", format!("nodes = []\n{}", &mesh[mesh.find("[bus]").unwrap()..]));
+    project.ok(&[APPLY]);
     project.ok(&["bus export own.conf"]);
     assert_eq!((project.mode("own.conf"), project.read("own.conf")), (0o600, project.config()));
     std::os::unix::fs::symlink("own.conf", project.path("link.conf")).unwrap();

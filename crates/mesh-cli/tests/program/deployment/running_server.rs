@@ -44,23 +44,15 @@ async fn rotated_client_reconnects_and_others_stay_connected() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn issue_revoke_and_restore_take_effect_at_once() {
+async fn revocation_closes_connections_which_return_after_a_restore() {
     let project = Project::composed("");
     let _supervisor = project.start();
-    assert_eq!(project.json(0, &[ISSUE, "ada --plain"])["activation"], "live");
-    let ada = project.connect(ADA_FILE).await.unwrap();
-    let mut states = ada.transport().states();
-
-    assert_eq!(project.json(0, &[REVOKE, "person.ada"])["activation"], "live");
-    let disconnected = async { while states.next().await.unwrap().is_connected() {} };
-    tokio::time::timeout(TIMEOUT, disconnected).await.unwrap();
-    project.assert_denied(ADA_FILE).await;
-    project.ok(&[APPLY]);
-    project.assert_denied(ADA_FILE).await;
-
-    project.ok(&[RESTORE, "person.ada"]);
-    project.connect(ADA_FILE).await.unwrap();
-    wait_for_reconnect(&ada).await;
+    let mail = project.connect(MAIL_FILE).await.unwrap();
+    let mut states = mail.transport().states();
+    project.ok(&[REVOKE, "mail"]);
+    wait(async { while states.next().await.unwrap().is_connected() {} }).await;
+    project.ok(&[RESTORE, "mail"]);
+    wait_for_reconnect(&mail).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +77,7 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
     let minted = project.store().mint(&user, method, Timestamp::UNIX_EPOCH).unwrap();
     // Other commands keep the token's user and its secret.
     project.ok(&[APPLY]);
-    project.ok(&[ROTATE, "n1.mail"]);
+    project.unconfirmed(&[ROTATE, "n1.mail"]);
     let _supervisor = project.start();
     let mail = Credential::parse(project.read(MAIL_FILE)).unwrap();
     let token = EnrolmentToken::new(

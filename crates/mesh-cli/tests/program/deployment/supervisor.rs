@@ -81,7 +81,7 @@ fn startup_errors_have_hints() {
 fn validation_is_retried_after_a_transient_failure() {
     let project = Project::composed("");
     drop(project.start());
-    project.ok(&[ROTATE, "n1.mail"]);
+    project.unconfirmed(&[ROTATE, "n1.mail"]);
     let kill_first_check = "[ $1 = -t ] && [ ! -e killed ] && touch killed && kill -9 $$";
     project.write(
         "wrapper",

@@ -150,8 +150,8 @@ fn cutover_freezes_the_mesh() {
     let original = project.edit("mesh.toml", STOCK_ASSIGNMENT, "");
     let _up = project.up();
     assert_contains!(project.ok(&["status"]), "the cutover is armed", "mesh files have changed");
-    let others = ["credential rotate n1.shop", "bus certificate stage", "dlq replay --all"];
-    for command in others.into_iter().chain(["apply", "credential restore shop"]) {
+    let encrypt = format!("{ROTATE} shop --recipient {}", project.ok(&["operator keygen key"]));
+    for command in ["apply", "bus certificate stage", "dlq replay --all", &encrypt] {
         assert_contains!(project.fails(&[command]), "during a cutover");
     }
     project.write("mesh.toml", original.replace("[bus.events]", "[bus.events]\nmax_age = '8d'"));
@@ -238,7 +238,12 @@ async fn second_checkout_cannot_pretend_to_change_a_running_mesh() {
         &running.ports[0].address().to_string(),
         &port.address().to_string(),
     );
-    checkout.ok(&[APPLY]);
+    // A server that cannot be reached is not taken for one that is stopped.
+    assert_contains!(checkout.ok(&[APPLY]), "no server has confirmed", "running elsewhere");
+    for command in [ROTATE, REVOKE] {
+        assert_contains!(checkout.run(1, &[command, "shop"]), "not confirmed", "running elsewhere");
+    }
+    running.connect(SHOP_FILE).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -297,7 +302,7 @@ fn only_a_confirmed_apply_widens_permissions() {
 
     let mut up = project.up();
     up.wait_for_line("run `mesh apply`");
-    for command in ["bus export out.conf", "credential rotate n1.shop", "status"] {
+    for command in ["credential rotate n1.shop", "status"] {
         assert_contains!(project.ok(&[command]), "mesh apply");
     }
     assert_contains!(project.run(1, &["apply"]), "calls the tool stock.count", "--yes");
@@ -407,7 +412,7 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
     assert_contains!(project.run(1, &["apply --yes"]), "restart `mesh up`");
     drop(up);
     project.edit("mesh.toml", "[bus]", "[bus]\nsync_interval = '2m'");
-    assert_contains!(project.ok(&["apply"]), "bus.sync_interval", "the bus is not running");
+    assert_contains!(project.ok(&["apply"]), "bus.sync_interval", "no server has confirmed");
 
     let _up = project.up();
     assert_eq!(project.login(SHOP_FILE), login);

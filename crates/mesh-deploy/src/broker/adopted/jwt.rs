@@ -138,6 +138,19 @@ impl Adopted<'_> {
         Ok(())
     }
 
+    /// Returns the users whose JWTs cannot be checked, because their `.creds` files are not here.
+    pub(crate) fn unverified_users<'u>(&self, users: impl Iterator<Item = &'u str>) -> Vec<String> {
+        let describe = |name| {
+            let creds = self.creds_file(name).filter(|creds| read_jwt(creds).is_none())?;
+            let file = self.file.path().display();
+            Some(format!(
+                "{name} cannot log in until the server's owner has issued it as in {file}, and saved \
+                 it as {creds}"
+            ))
+        };
+        users.filter_map(describe).collect()
+    }
+
     pub(super) fn unverified_claims(&self) -> Result<Vec<String>> {
         let Some(export) = self.read_claims()? else { return Ok(Vec::new()) };
         let mut absent = Vec::new();

@@ -79,7 +79,7 @@ impl Progress<'_> {
                 ),
             ));
         }
-        let (kind, condition) = self.delay(pending)?;
+        let (kind, condition) = self.describe(self.delay(pending)?, pending);
         let hint = match kind {
             Kind::SlowEvent => {
                 format!("unless its jobs take that long, check the log of {subscriber}")
@@ -96,53 +96,105 @@ impl Progress<'_> {
         Some(Alarm::new(kind, format!("consumer {consumer} {condition}"), hint))
     }
 
-    /// Describes why a consumer that has a subscriber is late.
-    fn delay(&self, pending: u64) -> Option<(Kind, String)> {
-        let Self { status, config, since_ack, is_retrying, delivery } = self;
-        let seconds = status.oldest_unsettled_seconds?;
-        let age = Duration::from_secs(seconds);
-        if age < STALL_TIME {
-            return None;
-        }
+    /// Returns whether the module only retries events, and has finished none for a while.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.is_retrying && self.may_be_failing()
+    }
+
+    /// Like [`is_failing`](Self::is_failing), apart from what the broker shows only at some moments.
+    pub(crate) fn may_be_failing(&self) -> bool {
+        // Jobs that a restart has interrupted look like retries, so a module with long ones is exempt.
+        let has_long_jobs = self.delivery.is_some_and(|it| it.handler_timeout > OUTAGE_TIME);
+        !has_long_jobs
+            && self.status.redelivered >= Some(OUTAGE_EVENTS)
+            && self.stalled_for() >= STALL_TIME
+    }
+
+    /// The age of the oldest unfinished event, which is zero if the broker does not report it.
+    fn age(&self) -> Duration {
+        Duration::from_secs(self.status.oldest_unsettled_seconds.unwrap_or(0))
+    }
+
+    /// The time for which events have waited, and none has been finished.
+    fn stalled_for(&self) -> Duration {
+        self.since_ack.map_or(self.age(), |elapsed| elapsed.min(self.age()))
+    }
+
+    /// Finds out why a consumer that has a subscriber is late.
+    fn delay(&self, pending: u64) -> Option<Delay> {
+        let Self { status, config, delivery, .. } = self;
         let in_flight = status.in_flight.unwrap_or(0);
-        let waiting = pending.saturating_sub(in_flight);
-        let stalled_for = since_ack.map_or(age, |elapsed| elapsed.min(age));
+        let has_waiting = pending > in_flight;
         // This alone proves no failure, because a busy process hands back events that it cannot start.
         let redelivered = status.redelivered.unwrap_or(0);
         // A process refills its window in batches, so a full one is rarely at its limit.
-        let is_full = waiting > 0 && percent(in_flight, config.max_ack_pending as u64) >= 50;
+        let is_full = has_waiting && percent(in_flight, config.max_ack_pending as u64) >= 50;
+        // Events in flight can be waiting too: for their key, for a handler or for a retry.
+        let is_blocking = has_waiting || in_flight > 1 && (config.ordered || redelivered > 0);
+        let stalled_for = self.stalled_for();
+        let is_overdue =
+            delivery.is_some_and(|it| stalled_for >= longest_silence(&it) + STALL_MARGIN);
+
+        let rules = [
+            (Delay::Failing, self.is_failing() && stalled_for >= FAILING_TIME),
+            (Delay::Overdue, is_overdue && pending >= OUTAGE_EVENTS),
+            (Delay::BusyKey, is_full && config.ordered && stalled_for < STALL_TIME),
+            (Delay::FullWindow, is_full && (config.ordered || redelivered * 2 > in_flight)),
+            (Delay::Blocked, is_blocking && stalled_for >= STALL_TIME),
+            (Delay::OldEvent, self.age() >= STALL_TIME * 2),
+        ];
+        let first = rules.into_iter().find_map(|(delay, applies)| applies.then_some(delay));
+        first.filter(|_| self.age() >= STALL_TIME)
+    }
+
+    fn describe(&self, delay: Delay, pending: u64) -> (Kind, String) {
+        let in_flight = self.status.in_flight.unwrap_or(0);
+        let waiting = pending.saturating_sub(in_flight);
         let full =
             format!("has a full `max_in_flight` window: {waiting} events wait behind {in_flight}");
-        // Events in flight can be waiting too: for their key, for a handler or for a retry.
-        let is_blocking = waiting > 0 || in_flight > 1 && (config.ordered || redelivered > 0);
-        // Jobs that a restart has interrupted look like retries, so a module with long ones is exempt.
-        let has_long_jobs = delivery.is_some_and(|it| it.handler_timeout > OUTAGE_TIME);
-        let is_failing = *is_retrying && !has_long_jobs && redelivered >= OUTAGE_EVENTS;
-        // The broker sees no retries if the module is ordered, or if it fails slowly.
-        let is_overdue = pending >= OUTAGE_EVENTS
-            && delivery.is_some_and(|it| stalled_for >= longest_silence(&it) + STALL_MARGIN);
+        let stalled_for = self.stalled_for();
         let unfinished =
             format!("has finished none of its {pending} events for {} s", stalled_for.as_secs());
-
-        Some(if is_failing && stalled_for >= FAILING_TIME {
-            let kind = if stalled_for < OUTAGE_TIME { Kind::Backlog } else { Kind::Stalled };
-            (kind, format!("{unfinished}, and keeps retrying {redelivered}"))
-        } else if is_overdue {
-            (Kind::Stalled, unfinished)
-        } else if is_full && config.ordered && stalled_for < STALL_TIME {
-            (Kind::Backlog, format!("{full}, so one busy key can delay all others"))
-        } else if is_full && (config.ordered || redelivered * 2 > in_flight) {
-            (Kind::Backlog, full)
-        } else if is_blocking && stalled_for >= STALL_TIME {
-            let kind = if stalled_for < BLOCKING_TIME { Kind::SlowEvent } else { Kind::Backlog };
-            (kind, unfinished)
-        } else if age < STALL_TIME * 2 {
-            return None;
-        } else {
-            let kind = if age < OVERDUE_TIME { Kind::SlowEvent } else { Kind::Backlog };
-            (kind, format!("has not finished an event from {seconds} s ago"))
-        })
+        let retried = self.status.redelivered.unwrap_or(0);
+        let failing = format!("is failing: it {unfinished}, and keeps retrying {retried}");
+        let old = format!("has not finished an event from {} s ago", self.age().as_secs());
+        match delay {
+            Delay::Failing if stalled_for < OUTAGE_TIME => (Kind::Backlog, failing),
+            Delay::Failing => (Kind::Stalled, failing),
+            Delay::Overdue => (Kind::Stalled, unfinished),
+            Delay::BusyKey => {
+                (Kind::Backlog, format!("{full}, so one busy key can delay all others"))
+            }
+            Delay::FullWindow => (Kind::Backlog, full),
+            Delay::Blocked if stalled_for < BLOCKING_TIME => (Kind::SlowEvent, unfinished),
+            Delay::Blocked => (Kind::Backlog, unfinished),
+            Delay::OldEvent if self.age() < OVERDUE_TIME => (Kind::SlowEvent, old),
+            Delay::OldEvent => (Kind::Backlog, old),
+        }
     }
+}
+
+/// Why a consumer is late, once its oldest event has waited for 30 s. The first row that applies wins.
+///
+/// | Delay | Evidence | Alarm |
+/// |---|---|---|
+/// | `Failing` | Eight events are retried, and none is finished for 1 min | Warning, and critical after 5 min |
+/// | `Overdue` | Eight events wait for longer than the module's settings explain | Critical |
+/// | `BusyKey` | An ordered module's window is full, but it finishes events | Warning |
+/// | `FullWindow` | The window is full of retries, or of an ordered module's events | Warning |
+/// | `Blocked` | Events wait for others, and none is finished for 30 s | Note, and a warning after 5 min |
+/// | `OldEvent` | One event is 1 min old | Note, and a warning after 15 min |
+///
+/// `Overdue` finds the modules whose retries the broker does not see: ordered ones, and those that
+/// fail slowly.
+#[derive(Clone, Copy)]
+enum Delay {
+    Failing,
+    Overdue,
+    BusyKey,
+    FullWindow,
+    Blocked,
+    OldEvent,
 }
 
 /// Returns for how long one event can keep a working module from finishing any: as a long job, or by
@@ -172,6 +224,7 @@ mod tests {
             oldest_event: Some("e1".to_owned()),
             has_subscriber: Some(in_flight > 0),
             paused: false,
+            failing: false,
             dead_letters: None,
             oldest_unsettled_seconds: Some(age),
         }
@@ -212,6 +265,7 @@ mod tests {
             };
             let alarm = progress.alarm().unwrap();
             assert_eq!(alarm.severity, expected, "{alarm:?}");
+            assert_eq!(progress.is_failing(), is_retrying && events == 8 && delivery == default);
         }
     }
 

@@ -198,6 +198,15 @@ impl Definitions {
         self
     }
 
+    /// Replaces each row of `permissions` with the result of `change`.
+    #[must_use]
+    pub fn map_permissions(mut self, change: impl Fn(&Value) -> Value) -> Self {
+        for row in self.sections.get_mut("permissions").into_iter().flatten() {
+            *row = change(row);
+        }
+        self
+    }
+
     /// Makes the selected queues quorum queues that deliver each message at most once.
     #[must_use]
     pub fn replicating(mut self, is_selected: impl Fn(&str) -> bool) -> Self {

@@ -33,7 +33,7 @@ impl Bus {
 
 impl Project {
     /// Runs `mesh status`, and returns its output whatever the exit code.
-    fn any_status(&self) -> String {
+    pub(super) fn any_status(&self) -> String {
         let output = self.command(&["status"]).output().unwrap();
         text(&output.stdout) + &text(&output.stderr)
     }

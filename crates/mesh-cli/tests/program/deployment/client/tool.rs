@@ -8,9 +8,9 @@ use crate::event::start_tail;
 async fn calls_keep_their_json_fail_distinctly_and_need_no_controller() {
     let (project, up) = Project::up_with_people();
     let _stock = project.serve_stock(STOCK_FILE).await;
-    // Without a context, the mesh's directory provides the operator's credential.
-    assert_eq!(project.ok(&["tool call stock.restock"]), "\"ordered\"\n");
     project.ok(&["context add ada --credential ada.age --identity ada.key"]);
+    // The mesh's directory provides the operator's credential, whatever the current context is.
+    assert_eq!(project.ok(&["tool call stock.restock"]), "\"ordered\"\n");
     let exact = "{\"z\":1.50,\"a\":[12345678901234567890123,1e400]}\n";
     assert_eq!(project.ok(&["tool call stock.echo", exact]), exact);
     assert_eq!(project.ok(&["tool call stock.echo --json"]), "{}\n");
@@ -32,7 +32,7 @@ async fn calls_keep_their_json_fail_distinctly_and_need_no_controller() {
         ("stock.echo --file large.json", 2, "too_large", "too large"),
         ("stock.fail", 1, "tool_failed", r#""details":{"missing":2}"#),
     ] {
-        let error = project.json(code, &["tool call", arguments]);
+        let error = project.json(code, &["tool call --context ada", arguments]);
         assert_eq!(error["kind"], kind, "{error}");
         assert_contains!(error.to_string(), expected);
     }
@@ -70,7 +70,8 @@ fn selected_credential_lists_exactly_its_tools() {
     };
     let ada = "stock.count stock.echo stock.fail stock.hang stock.idle";
     let bob = "stock.count";
-    assert_eq!(list("", ("MESH_CREDENTIAL", &format!("../{STOCK_FILE}"))), ada);
+    let operator = list("", ("MESH_CREDENTIAL", &format!("../{STOCK_FILE}")));
+    assert_contains!(operator, "stock.restock");
     assert_eq!(list("", ("MESH_CREDENTIAL", "../bob.json")), bob);
     assert_eq!(list("", ("MESH_CONTEXT", "bob")), bob);
     assert_eq!(list("--context ada", ("MESH_CONTEXT", "bob")), ada);
@@ -78,6 +79,44 @@ fn selected_credential_lists_exactly_its_tools() {
 
     assert_eq!(project.json(0, &["context use bob"])["current"], "bob");
     project.ok(&["context remove bob"]);
-    assert_contains!(project.fails(&["mcp"]), "no current context");
     assert_contains!(project.fails(&["context use bob"]), "no context bob");
+}
+
+#[test]
+fn every_command_selects_the_same_mesh() {
+    let production = Project::composed("");
+    production.ok(&[ISSUE, "ada --plain"]);
+    let local = Project::initialised();
+    local.ok(&[APPLY]);
+    let [ada, mail] = [ADA_FILE, MAIL_FILE].map(|it| production.path(it).display().to_string());
+    local.ok(&["context add prod --credential", &ada]);
+    local.write("checkout/mesh.toml", "nodes = []");
+
+    // No broker is running, so the error of each command shows where it has tried to go.
+    let [prod, own] = [&production, &local].map(|it| it.ports[0].address().to_string());
+    let url = ("MESH_URL", "nats://127.0.0.1:1");
+    let none = ("MESH_LOG", "");
+    for (dir, (variable, value), command, expected) in [
+        ("modules", none, "tool call a.b", &*own),
+        (".", none, "dlq list", &own),
+        (".", none, "mcp", "does not act as the operator"),
+        (".", none, "event publish a.b {}", "only a module can publish"),
+        (".", ("MESH_CREDENTIAL", &mail), "tool list", &own),
+        (".", ("MESH_CREDENTIAL", &ada), "dlq list", &prod),
+        (".", ("MESH_CONTEXT", "prod"), "tool call a.b", &prod),
+        (".", ("MESH_CONTEXT", "prod"), "event tail", "cannot read events"),
+        (".", ("MESH_CONTEXT", "prod"), "dlq list --mesh .", &own),
+        (".", url, "tool call a.b", "127.0.0.1:1"),
+        (".", url, "status", "using MESH_URL instead of mesh.toml"),
+        (".", url, "tool list", "has no catalogue"),
+        (".", url, "tool list --context prod", &prod),
+        ("checkout", none, "tool call a.b", &prod),
+        ("checkout", none, "status", &prod),
+        ("checkout", ("MESH_DIR", "state"), "tool call a.b", "no credential for the person"),
+    ] {
+        let mut run = local.command(&[command]);
+        let output = run.current_dir(local.path(dir)).env(variable, value).output().unwrap();
+        let error = text(&output.stderr);
+        assert!(error.contains(expected), "{command} in {dir} with {variable}: {error}");
+    }
 }

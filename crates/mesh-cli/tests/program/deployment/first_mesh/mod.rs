@@ -66,6 +66,8 @@ pub(super) fn follow(project: &Project, guide: &str) -> HashMap<String, Terminal
     install_programs(project);
     let [listen, monitor] = project.ports.each_ref().map(|port| port.address().to_string());
     let guide = guide.replace("127.0.0.1:4222", &listen).replace("127.0.0.1:8222", &monitor);
+    // The blocks of a numbered list are indented.
+    let guide = if guide.contains("\n   ```sh") { guide.replace("\n   ", "\n") } else { guide };
 
     let mut terminals = HashMap::new();
     let mut last_script = "";

@@ -227,7 +227,7 @@ async fn person_on_call_sees_only_what_is_granted(mut plane: Plane) {
         laptop.run(1, &["status"]),
         "n2.stock",
         "1 new dead letters",
-        "module late failed"
+        "module n2.late has failed"
     );
     for (code, command, content) in
         [(0, "dlq show", "hemlock"), (1, "status --json", "this is version")]

@@ -43,8 +43,8 @@ async fn full_tier_mesh_on_amqp_moves_in_one_rollout_and_the_predecessor_stays_c
             assert!(mesh_sdk::connect_without_store(file).await.is_err(), "{verb}: {file:?}");
         }
         plane.expect_next("n1.web", "handled n2");
-        assert_contains!(plane.project.ok(&["tool list"]), "web.node");
-        assert_contains!(plane.project.ok(&["tool call web.node"]), "\"n");
+        assert_contains!(plane.project.ok(&["tool list --context ada"]), "web.node");
+        assert_contains!(plane.project.ok(&["tool call web.node --context ada"]), "\"n");
     }
 
     for (node, other) in [("n1", "n2"), ("n2", "n1")] {
@@ -124,6 +124,111 @@ async fn revoke_while_connected(project: &Project, user: &str) -> Vec<PathBuf> {
             .await;
     }
     copies
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_revoked_module_gets_a_new_secret_in_every_phase() {
+    let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
+    plane.assign("web", "1", NODES, WEB);
+    plane.project.edit("mesh.toml", "# listen", "listen");
+    plane.project.edit("mesh.toml", "[bus]", "people = [{ name = 'ada', tools = [] }]\n[bus]");
+    plane.start();
+
+    plane.project.ok(&["cutover arm"]);
+    // Each command runs while the module is revoked. Its backlog keeps a drain from ending.
+    for (command, phase, next) in [
+        ("status", "armed", "arm"),
+        ("switch --without n1.web", "switching", "switch"),
+        ("status", "switched", "switch"),
+        ("rollback", "rolling-back", "rollback"),
+    ] {
+        let leaked = revoke_web(&plane);
+        block_until(|| {
+            let mut run = plane.project.command(&["cutover", command, "--timeout 10s --json"]);
+            let output = text(&run.output().unwrap().stdout);
+            if output.contains(&format!(r#""phase":"{phase}""#)) { Ok(()) } else { Err(output) }
+        });
+        if next == "rollback" {
+            assert_contains!(plane.project.run(1, &["cutover rollback"]), "is revoked");
+        }
+        rotate_web(&plane, phase, &leaked).await;
+        plane.project.ok(&["cutover", next]);
+        plane.expect_next("n1.web", "handled n2");
+    }
+
+    // A machine that is replaced after the switch can be reached only through NATS.
+    for verb in ["arm", "switch"] {
+        plane.project.ok(&["cutover", verb]);
+    }
+    for command in [[ROTATE, "controller"], [REVOKE, "n1.web"], [RESTORE, "n1.web"]] {
+        plane.project.ok(&command);
+    }
+    plane.expect_next("n1.web", "handled n2");
+    plane.project.ok(&["node remove n1"]);
+    plane.stop("n1", Signal::TERM);
+    fs::remove_dir_all(plane.machines.path().join("n1")).unwrap();
+    plane.join("n1");
+    plane.expect_next("n1.web", "handled n2");
+
+    // A client that stays on RabbitMQ keeps `finish` from ending.
+    plane.project.ok(&[ISSUE, "ada --plain"]);
+    let ada = plane.project.path(".mesh/credentials/person.ada.json");
+    let ada = mesh_sdk::connect_without_store(ada).await.unwrap();
+    block_until(|| {
+        plane.project.run(1, &["cutover finish --timeout 5s"]).contains("phase: finishing")
+    });
+    let leaked = revoke_web(&plane);
+    rotate_web(&plane, "finishing", &leaked).await;
+    ada.transport().close(TIMEOUT).await;
+    plane.project.ok(&["cutover finish"]);
+
+    plane.expect_next("n2.web", "published");
+    let published = plane.lines("n2.web", "published");
+    block_until(|| plane.lines("n1.web", "handled n2").contains(published.last().unwrap()));
+    let mut handled = plane.lines("n1.web", "handled n2");
+    // A revocation interrupts the event that is being handled.
+    handled.dedup();
+    assert_eq!(handled[..published.len()], published);
+}
+
+const WEB_FILE: &str = ".mesh/credentials/n1.web.json";
+
+/// Revokes `n1.web`, and waits until it has a backlog. Returns copies of its two credentials.
+fn revoke_web(plane: &Plane) -> [PathBuf; 2] {
+    let project = &plane.project;
+    let backup = ".mesh/cutover/backups/n1.web.json";
+    let source = if project.path(backup).exists() { backup } else { WEB_FILE };
+    project.write("source.json", project.read(source));
+    project.write("target.json", project.read(".mesh/cutover/credentials/n1.web.json"));
+    project.ok(&[REVOKE, "n1.web"]);
+    (0..2).for_each(|_| plane.expect_next("n2.web", "published"));
+    ["source.json", "target.json"].map(|file| project.path(file))
+}
+
+/// Rotates `n1.web`, and checks that only its secrets change.
+async fn rotate_web(plane: &Plane, phase: &str, leaked: &[PathBuf]) {
+    let project = &plane.project;
+    let observe = || {
+        let output = project.command(&["cutover status --json"]).output().unwrap();
+        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert_eq!(status["phase"], phase);
+        let file = fs::read(project.path(&format!("{WEB_FILE}.move")));
+        let staged = file.ok().map(|file| Credential::parse(file).unwrap().phase());
+        let scheme = project.read(WEB_FILE).contains("amqps://");
+        let fences = status["users"].as_array().unwrap().iter().map(|it| it["fenced"].clone());
+        (staged, scheme, fences.collect::<Vec<_>>())
+    };
+    let (staged, scheme, mut fences) = observe();
+    // The first user is the revoked one, which must get the fence that the other module has.
+    assert_eq!(fences[0], Value::Null);
+    fences[0] = fences[1].clone();
+    project.ok(&[ROTATE, "n1.web"]);
+    assert_eq!(observe(), (staged, scheme, fences), "{phase}");
+    for file in leaked {
+        assert!(mesh_sdk::connect_without_store(file).await.is_err(), "{phase}: {file:?}");
+    }
+    plane.expect_next("n1.web", "published");
 }
 
 fn call_with_a_sealed_credential(plane: &Plane) {

@@ -59,3 +59,23 @@ fn full_tier_backlog_follows_a_module_that_is_renamed_moved_and_shared() {
     let on_n2 = plane.lines("n2.store", "handled");
     assert!(plane.lines("n1.store", "handled").iter().all(|event| !on_n2.contains(event)));
 }
+
+#[test]
+#[ignore = "full tier"]
+fn full_tier_status_names_each_failed_module_with_its_cause() {
+    let mut plane = Plane::on_nats();
+    for (module, code) in [("aa", 3), ("bb", 4)] {
+        let run = format!("command = ['sh', '-c', 'exit {code}']");
+        plane.assign_with(module, "1", &["n1"], "", &run);
+    }
+    plane.up();
+    plane.join("n1");
+    let causes = [("n1.aa", 3), ("n1.bb", 4)].map(|(name, code)| {
+        format!("module {name} has failed: the process ended with exit code {code}")
+    });
+    block_until(|| {
+        let status = plane.project.any_status();
+        let warnings = status.split("STREAM").next().unwrap();
+        if causes.iter().all(|cause| warnings.contains(cause)) { Ok(()) } else { Err(status) }
+    });
+}
