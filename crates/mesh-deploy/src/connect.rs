@@ -1,17 +1,66 @@
 //! Connections from a credential file, with errors that name the next step.
 
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_core::credential::redact_url;
+use futures_util::future::BoxFuture;
+use mesh_core::credential::{Protocol, ServerAddress, redact_url};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
 use mesh_core::text::Printable;
 use mesh_core::time::Backoff;
 use mesh_sdk::ConnectError;
+use mesh_transport_nats::CredentialProvider;
 
 use crate::error::{Error, Result, error_chain};
+use crate::project::{BrokerKind, Project, never_applied};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
+
+impl Project {
+    /// Connects as the controller to one of the two brokers of a cutover.
+    ///
+    /// # Errors
+    /// The errors of [`connect`](Self::connect).
+    pub fn connect_to(&self, broker: BrokerKind) -> BoxFuture<'_, Result<Connection>> {
+        Box::pin(async move {
+            let credential = self.controller_credential(broker);
+            if !credential.exists() && !self.applied_file().exists() {
+                return Err(never_applied());
+            }
+            let connection = mesh_sdk::connect_endpoint(self.controller_endpoint(&credential));
+            connection.await.map_err(|error| explain(&error, &credential))
+        })
+    }
+
+    /// Returns the endpoint in one of the controller's credential files.
+    ///
+    /// A server that runs in this state directory is dialled directly, with the same pins. Its
+    /// advertised name is for the modules, and in a container may not resolve before it is ready.
+    pub(crate) fn controller_endpoint(&self, credential: &Path) -> CredentialProvider {
+        let file = CredentialProvider::from_file(credential);
+        let bus = self.bus_dir();
+        CredentialProvider::from_fn(move || {
+            let mut endpoint = file.read()?;
+            if endpoint.protocol == Protocol::Nats
+                && let Some(address) = bus.listen_address().and_then(local_address)
+            {
+                endpoint.servers = vec![address];
+            }
+            Ok(endpoint)
+        })
+    }
+}
+
+/// Returns the address at which this machine reaches a server that listens on `listen`.
+pub(crate) fn local_address(mut listen: SocketAddr) -> Option<ServerAddress> {
+    match listen {
+        _ if !listen.ip().is_unspecified() => {}
+        SocketAddr::V4(_) => listen.set_ip(Ipv4Addr::LOCALHOST.into()),
+        SocketAddr::V6(_) => listen.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    listen.to_string().parse().ok()
+}
 
 /// Makes one attempt to connect.
 ///

@@ -7,11 +7,10 @@ use mesh_core::name::UserName;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Verifier, Verifiers};
 
-use crate::deployment::Deployment;
+use super::context::Context;
 use crate::error::{Error, Result};
-use crate::project::BrokerKind;
 
-const HINT: &str = "run `mesh check` for details";
+pub(super) const HINT: &str = "run `mesh check` for details";
 
 /// The users that have a secret on one broker.
 pub(crate) struct Config {
@@ -21,30 +20,23 @@ pub(crate) struct Config {
 }
 
 impl Config {
-    /// Uses the staged secrets of the users in `changed`, and the active secrets of the others.
-    pub(crate) fn new(
-        deployment: &Deployment,
-        broker: BrokerKind,
-        store: &SecretStore,
-        changed: &[UserName],
-    ) -> Result<Self> {
+    /// Uses the staged secrets of the users in `staged`, and the active secrets of the others.
+    pub(crate) fn new(context: &Context, store: &SecretStore, staged: &[UserName]) -> Result<Self> {
         let mut hashes = BTreeMap::new();
         for (user, record) in store.records() {
-            let staged = record.next.as_ref().filter(|_| changed.contains(user));
-            if let Some(hash) = staged.or(store.active(user.as_str())) {
+            let next = record.next.as_ref().filter(|_| staged.contains(user));
+            if let Some(hash) = next.or(store.active(user.as_str())) {
                 hashes.insert(user.to_string(), hash.clone());
             }
         }
-        let all = deployment.files.composition();
-        let without_secret = all.users().iter().filter(|user| match broker {
-            BrokerKind::Amqp => all.amqp_login(user).is_none_or(|it| !hashes.contains_key(&it)),
-            BrokerKind::Nats => !hashes.contains_key(user.name()),
-        });
+        let users = context.files.composition().users().iter();
+        let without_secret =
+            users.filter(|user| context.login(user).is_none_or(|it| !hashes.contains_key(&it)));
         let options = ComposeOptions {
             revoked: without_secret.map(|user| user.name().to_owned()).collect(),
-            ..store.compose_options(deployment.files.file())
+            ..store.compose_options(context.files.file())
         };
-        Ok(Self { composition: deployment.files.sources.compose(&options)?, hashes })
+        Ok(Self { composition: context.files.sources.compose(&options)?, hashes })
     }
 
     pub(crate) fn composition(&self) -> &Composition {
@@ -77,12 +69,4 @@ impl Verifiers for Config {
     fn verifier(&self, user: &str) -> Option<Verifier> {
         self.hashes.get(user)?.to_nats()
     }
-}
-
-/// Returns the AMQP queues, bindings and permissions of all users, with placeholders as hashes.
-pub(crate) fn amqp_layout(deployment: &Deployment) -> Result<Definitions> {
-    let placeholder = |_: &str| Some(PasswordHash::from_parts([0; 4], [0; 32]));
-    let composition = deployment.files.composition();
-    let layout = composition.rabbit_definitions(&deployment.amqp()?.vhost, &placeholder);
-    layout.map_err(|error| Error::invalid(error, HINT))
 }

@@ -1,74 +1,158 @@
-//! How each kind of broker learns about the mesh's accounts.
+//! The five kinds of broker on which a mesh can run.
 //!
-//! | Module | Broker | Mechanism | Confirmation |
+//! | Kind | Run by | Receives the accounts through | Confirms them through |
 //! |---|---|---|---|
-//! | [`own`] | NATS that the mesh runs | A file that the supervisor reloads | The supervisor's report |
-//! | [`adopted`] | NATS that someone else runs | A file for the owner | Probes on the client port |
-//! | [`amqp`] | RabbitMQ | The management API | The exported definitions |
+//! | [`OwnServer`] | The mesh | A file that its supervisor reloads | The supervisor's report |
+//! | [`OwnCluster`](own::cluster::OwnCluster) | The mesh | Each member's admin endpoint | Each member's report |
+//! | [`Included`](adopted::include::Included) | Someone else | A file that the owner includes | A login to that file's revision |
+//! | [`Jwt`](adopted::jwt::Jwt) | Someone else | Claims that the owner issues | A login with each `.creds` file |
+//! | [`Amqp`] | Someone else | The management API | The exported definitions |
+//!
+//! Each implements [`Broker`]. [`Brokers`] says which of them a mesh has, and [`transition`] how that
+//! may change. A kind knows its [`Context`], but neither the other broker nor the operations that use it.
 
 pub(crate) mod activation;
-pub(crate) mod adopted;
+mod adopted;
 pub(crate) mod amqp;
-pub(crate) mod cluster;
-pub(crate) mod config;
-pub(crate) mod growth;
+mod config;
+pub(crate) mod context;
+pub(crate) mod health;
+pub(crate) mod history;
+mod interface;
+pub(crate) mod issued;
+mod nats;
+pub(crate) mod order;
 pub(crate) mod own;
-pub(crate) mod placement;
-pub(crate) mod policies;
-pub(crate) mod queues;
+pub(crate) mod streams;
+pub(crate) mod tls;
+pub(crate) mod transition;
 
-use futures_util::future::BoxFuture;
-use mesh_admin::monitor::Monitor;
-use mesh_admin::secrets::SecretStore;
-use mesh_core::name::UserName;
+use std::sync::Arc;
 
-use self::activation::Activation;
-use self::adopted::Adopted;
+use mesh_admin::genesis::Alarm;
+use mesh_cutover::Phase;
+
 use self::amqp::Amqp;
-use self::config::Config;
-use crate::deployment::Deployment;
+use self::context::{Context, Role};
+pub(crate) use self::interface::{Action, Broker, Changed, Owner, Review};
+pub(crate) use self::nats::Nats;
+use self::own::cluster::OwnCluster;
+use self::own::server::OwnServer;
 use crate::error::Result;
-use crate::project::BrokerKind;
+use crate::project::files::MeshFiles;
+use crate::project::{BrokerKind, Project};
 
-/// Gives a broker the accounts that have a secret in `store`, and waits until it confirms them. The
-/// users in `changed` have a new secret, or one that a rotation has staged.
-pub(crate) fn publish<'a>(
-    deployment: &'a Deployment,
-    broker: BrokerKind,
-    store: &'a SecretStore,
-    changed: &'a [UserName],
-) -> BoxFuture<'a, Result<Activation>> {
-    Box::pin(async move {
-        let config = Config::new(deployment, broker, store, changed)?;
-        match (broker, Adopted::new(deployment)) {
-            (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await,
-            (BrokerKind::Nats, Some(server)) => server.publish(&config, store).await,
-            (BrokerKind::Nats, None) => {
-                let file = own::write(deployment, &config, store, changed)?;
-                own::wait_for_start_or_reload(deployment, file).await
+/// The brokers on which a mesh has accounts.
+#[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a command has one or two of these")]
+pub(crate) enum Brokers {
+    Nats(Nats),
+    /// The mesh is on RabbitMQ until a cutover to `target` has finished.
+    Amqp {
+        source: Amqp,
+        target: Option<Nats>,
+    },
+}
+
+impl Brokers {
+    /// Finds the brokers of `files`. These may keep `[bus.amqp]` after a cutover.
+    pub(crate) fn new(project: &Project, files: &Arc<MeshFiles>) -> Result<Self> {
+        let context = |role| Context::new(project, files, role);
+        // `finish` deletes the AMQP store, so that losing the journal cannot send the mesh back.
+        let has_only_nats = project.controller_credential(BrokerKind::Nats).exists()
+            && !project.store_dir(BrokerKind::Amqp).exists();
+        Ok(match Amqp::new(context(Role::Source)) {
+            Some(source) if !has_only_nats && project.cutover_phase()? != Phase::Finished => {
+                let names_target = files.file().bus.has_nats;
+                Self::Amqp {
+                    source,
+                    target: names_target.then(|| Nats::new(context(Role::Target))),
+                }
             }
-        }
-    })
-}
-
-/// Like [`publish`] with the active secrets, but does not wait for a reload.
-pub(crate) async fn submit(
-    deployment: &Deployment,
-    broker: BrokerKind,
-    store: &SecretStore,
-) -> Result<()> {
-    let config = Config::new(deployment, broker, store, &[])?;
-    match (broker, Adopted::new(deployment)) {
-        (BrokerKind::Amqp, _) => Amqp::new(deployment)?.publish(&config, store).await.map(drop),
-        (BrokerKind::Nats, Some(server)) => server.write(&config, store),
-        (BrokerKind::Nats, None) => own::write(deployment, &config, store, &[]).map(drop),
+            Some(_) | None => Self::Nats(Nats::new(context(Role::Sole))),
+        })
     }
-}
 
-/// Returns the monitoring port of each NATS server that the mesh runs.
-pub(crate) fn monitors(deployment: &Deployment) -> Result<Vec<Monitor>> {
-    Ok(match cluster::open(deployment)? {
-        Some(cluster) => cluster.monitors(),
-        None => vec![Monitor::new(deployment.bus().monitor)],
-    })
+    /// Returns the broker whose credentials the modules have.
+    pub(crate) fn primary(&self) -> &dyn Broker {
+        match self {
+            Self::Nats(nats) => &**nats,
+            Self::Amqp { source, .. } => source,
+        }
+    }
+
+    /// Returns the broker that a cutover moves to.
+    pub(crate) fn target(&self) -> Option<&Nats> {
+        match self {
+            Self::Nats(_) => None,
+            Self::Amqp { target, .. } => target.as_ref(),
+        }
+    }
+
+    /// Returns the brokers, starting with the primary one.
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &dyn Broker> {
+        [self.primary()].into_iter().chain(self.target().map(|target| &**target as &dyn Broker))
+    }
+
+    pub(crate) fn get(&self, protocol: BrokerKind) -> Option<&dyn Broker> {
+        self.iter().find(|broker| broker.protocol() == protocol)
+    }
+
+    /// Returns the broker that carries the events.
+    pub(crate) fn active(&self) -> Result<&dyn Broker> {
+        let Some(target) = self.target() else { return Ok(self.primary()) };
+        let phase = target.context().project.cutover_phase()?;
+        let is_switched = matches!(phase, Phase::Switching | Phase::Switched | Phase::Finishing);
+        Ok(if is_switched { &**target } else { self.primary() })
+    }
+
+    /// Returns RabbitMQ, unless the mesh has left it or has never used it.
+    pub(crate) fn amqp(&self) -> Option<&Amqp> {
+        match self {
+            Self::Nats(_) => None,
+            Self::Amqp { source, .. } => Some(source),
+        }
+    }
+
+    /// Returns NATS, whether it is in use or is the target of a cutover.
+    pub(crate) fn nats(&self) -> Option<&Nats> {
+        match self {
+            Self::Nats(nats) => Some(nats),
+            Self::Amqp { target, .. } => target.as_ref(),
+        }
+    }
+
+    /// Returns the server or the cluster that the mesh runs.
+    pub(crate) fn own(&self) -> Option<&dyn Broker> {
+        self.iter().find(|broker| broker.owner() == Owner::Mesh)
+    }
+
+    /// Returns the server that `mesh up` itself runs.
+    pub(crate) fn own_server(&self) -> Option<&OwnServer> {
+        match self.nats()? {
+            Nats::Server(server) => Some(server),
+            Nats::Cluster(_) | Nats::Included(_) | Nats::Jwt(_) => None,
+        }
+    }
+
+    /// Returns the cluster whose members run on their own machines.
+    pub(crate) fn own_cluster(&self) -> Option<&OwnCluster> {
+        match self.nats()? {
+            Nats::Cluster(cluster) => Some(cluster),
+            Nats::Server(_) | Nats::Included(_) | Nats::Jwt(_) => None,
+        }
+    }
+
+    /// Reports that NATS has recently lost its events.
+    pub(crate) fn data_loss_alarm(&self) -> Option<Alarm> {
+        health::data_loss_alarm(self.nats()?.context())
+    }
+
+    /// Fails if a broker shows that this directory is [outdated](history).
+    pub(crate) async fn refuse_if_outdated(&self) -> Result<()> {
+        for broker in self.iter() {
+            broker.refuse_if_outdated().await?;
+        }
+        Ok(())
+    }
 }

@@ -6,49 +6,154 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_admin::adoption::UserJwt;
-use mesh_admin::secrets::SecretStore;
+use mesh_admin::adoption::{self, UserJwt};
+use mesh_admin::genesis;
+use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::UserName;
+use mesh_manifest::AdoptedServer;
 use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};
 
-use super::{Adopted, Progress, probe, restore_file, some_of};
-use crate::accounts::display_name;
+use super::probe::{self, AdoptedClients, ClientKey};
+use super::{Adopted, Progress, restore_file};
+use crate::broker::activation::Activation;
 use crate::broker::config::Config;
+use crate::broker::context::{Account, Context, display_name};
+use crate::broker::health::{Inspection, Traffic};
+use crate::broker::interface::{Action, Broker, Changed, Owner, Review, no_tokens};
+use crate::broker::issued;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, now};
+use crate::project::now;
 use crate::read;
 
 const CONCURRENT_LOGINS: usize = 16;
 
-impl Adopted<'_> {
-    /// Returns the absolute path of a user's `.creds` file, if the server uses JWT accounts.
-    pub(crate) fn creds_file(&self, name: &str) -> Option<String> {
-        let dir = self.deployment.project.resolve(self.server.creds.as_ref()?);
-        let path = std::path::absolute(&dir).unwrap_or(dir).join(format!("{name}.creds"));
-        Some(path.to_string_lossy().into_owned())
+#[derive(Debug, Clone)]
+pub(crate) struct Jwt(pub(in crate::broker) Adopted);
+
+#[async_trait]
+impl Broker for Jwt {
+    fn context(&self) -> &Context {
+        &self.0.context
     }
 
-    pub(super) fn render_claims(&self, config: &Config, store: &SecretStore) -> String {
-        let creds_file = |name: &str| self.creds_file(name).unwrap_or_default();
+    fn owner(&self) -> Owner {
+        Owner::Other
+    }
+
+    fn endpoint(&self) -> Result<Endpoint> {
+        self.0.endpoint()
+    }
+
+    async fn confirm_current(&self) -> Result<()> {
+        Err(Error::unavailable("JWT accounts show no history", "ask the server's owner"))
+    }
+
+    async fn prepare(&self, action: Action<'_>) -> Result<()> {
+        match action {
+            Action::Admit(_, store) | Action::ReplaceSecrets(_, store) => {
+                self.plan(None, store).await.map(drop)
+            }
+            // Each token is a new user, which only the owner can issue.
+            Action::IssueToken(node) => Err(no_tokens("JWT accounts", node)),
+            Action::RunHost => self.0.check_hosts().await,
+            Action::Change | Action::IssueMissing(_) | Action::Export => Ok(()),
+        }
+    }
+
+    /// The owner decides where the users go, so only the server's limits can be checked.
+    async fn plan(&self, _: Option<&Context>, _: &SecretStore) -> Result<Review> {
+        let mut preflight = self.0.preflight(self.read_claims()?.is_some()).await?;
+        if let Some(snapshot) = &preflight.snapshot {
+            preflight.findings.extend(adoption::check_limits(snapshot, self.0.requirements()));
+        }
+        preflight.into_review()
+    }
+
+    /// Clients must trust a renewed certificate before the owner's reload activates it.
+    async fn install(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
+        issued::refresh(self.context(), &self.endpoint()?)?;
+        let activation = self.publish(store, &[]).await?;
+        self.require_creds(store, &changed.deactivated)?;
+        if let Progress::Waiting(_) = self.import_progress().await? {
+            self.0.wait_for_owner(|| self.import_progress()).await?;
+        }
+        Ok(activation)
+    }
+
+    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+        let old = (!staged.is_empty()).then(|| self.export(store)).transpose()?;
+        let publication = async {
+            self.0.save(&self.render(store, staged)?)?;
+            let activation = self.0.wait_for_owner(|| self.progress()).await?;
+            self.0.record_installation().map(|()| activation)
+        };
+        self.0.or_roll_back(old, publication).await
+    }
+
+    async fn submit(&self, store: &SecretStore) -> Result<()> {
+        self.0.save(&self.export(store)?)
+    }
+
+    /// The mesh gives only new users a secret, so there is no old one.
+    async fn complete_rotation(&self, _: &[Account]) -> Result<Activation> {
+        Ok(Activation::Live)
+    }
+
+    async fn remove_users(
+        &self,
+        store: &SecretStore,
+        users: &BTreeSet<UserName>,
+    ) -> Result<Activation> {
+        let published = self.publish(store, &[]).await;
+        self.require_creds(store, users).and(published)
+    }
+
+    fn export(&self, store: &SecretStore) -> Result<String> {
+        self.render(store, &[])
+    }
+
+    async fn inspect_servers(&self, traffic: Traffic, inspection: &mut Inspection) -> Result<()> {
+        self.0.inspect_servers(traffic, inspection, self.progress(), self.import_progress()).await;
+        Ok(())
+    }
+
+    async fn inspect_streams(&self, inspection: &mut Inspection) -> Result<genesis::Status> {
+        self.0.inspect_streams(inspection).await
+    }
+}
+
+impl Jwt {
+    pub(in crate::broker) fn new(context: Context, server: AdoptedServer) -> Self {
+        Self(Adopted::new(context, server, "mesh-accounts.json"))
+    }
+
+    pub(in crate::broker) fn clients(&self) -> AdoptedClients {
+        AdoptedClients { server: self.0.clone(), key: ClientKey::Name }
+    }
+
+    fn render(&self, store: &SecretStore, staged: &[UserName]) -> Result<String> {
+        let config = Config::new(self.context(), store, staged)?;
+        let creds_file = |name: &str| self.0.creds_file(name).unwrap_or_default();
         let revoked = store.inactive().map(|login| display_name(store, login));
         let revoked = revoked.map(|name| RevokedUser { creds: creds_file(&name), name });
         let export = JwtExport::new(config.composition(), revoked.collect(), creds_file);
-        format!("{:#}\n", serde_json::json!(export))
+        Ok(format!("{:#}\n", serde_json::json!(export)))
     }
 
-    pub(super) fn read_claims(&self) -> Result<Option<JwtExport>> {
-        Ok(serde_json::from_str(&self.file.read()?).ok())
+    fn read_claims(&self) -> Result<Option<JwtExport>> {
+        Ok(serde_json::from_str(&self.0.file.read()?).ok())
     }
 
     /// Checks the users whose `.creds` files are on this machine. The controller's must be.
-    pub(super) async fn claims_progress(&self) -> Result<Progress> {
+    async fn progress(&self) -> Result<Progress> {
         let Some(export) = self.read_claims()? else { return Ok(restore_file()) };
-        let file = self.file.path().display();
+        let file = self.0.file.path().display();
         let waiting = |step| Ok(Progress::Waiting(step));
 
-        let bus = self.deployment.bus();
+        let bus = self.context().bus();
         let controllers = [bus.controller_user(), bus.controller_edge_user()];
         let mut issued = Vec::new();
         for user in &export.users {
@@ -84,24 +189,32 @@ impl Adopted<'_> {
                  were revoked"
             ));
         }
-        let edge = self.require_login(&self.edge_credential()).await?;
+        let edge = self.0.require_login(&self.0.edge_credential()).await?;
         for user in export.revoked.iter().filter(|user| can_test(&user.creds)) {
             let credential = self.credential_for(&user.creds)?;
             // The members receive a pushed account at different times.
             let is_admitted = probe::log_in(&credential).await?.is_some()
                 || (edge.is_clustered()
-                    && !self.log_in_to_members(&edge, &credential).await?.is_empty());
+                    && !self.0.log_in_to_members(&edge, &credential).await?.is_empty());
             if is_admitted {
                 return waiting(format!("revoke {}, and push the account", user.name));
             }
         }
-        let clients = edge.clients(self.expected_members()).await.map_err(probe::failed)?;
-        Ok(Progress::Done(self.activation(&edge, clients.keys())))
+        let clients = edge.clients(self.0.expected_members()).await.map_err(probe::failed)?;
+        Ok(Progress::Done(self.0.activation(&edge, clients.keys())))
+    }
+
+    async fn import_progress(&self) -> Result<Progress> {
+        let file = self.0.file.path().display();
+        let remedy = format!(
+            "set up its export and import as in {file}, then push both accounts in that order"
+        );
+        self.0.import_progress(&remedy).await
     }
 
     /// Logs in with each user's `.creds` file, given as a name and a path.
     async fn refused_users<'u>(&self, users: Vec<(&'u str, &'u str)>) -> Result<Vec<&'u str>> {
-        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        let endpoint = self.endpoint()?;
         let mut logins = Vec::new();
         for (name, creds) in users {
             let credential = endpoint.credential_with_creds_file(&probe::principal(), creds)?;
@@ -115,20 +228,16 @@ impl Adopted<'_> {
     }
 
     fn credential_for(&self, creds: &str) -> Result<Credential> {
-        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        let endpoint = self.endpoint()?;
         Ok(endpoint.credential_with_creds_file(&probe::principal(), creds)?)
     }
 
     /// Fails if a user's revocation cannot be observed, because its `.creds` file is not here or has
     /// expired.
-    pub(crate) fn require_creds(
-        &self,
-        store: &SecretStore,
-        logins: &BTreeSet<UserName>,
-    ) -> Result<()> {
+    fn require_creds(&self, store: &SecretStore, logins: &BTreeSet<UserName>) -> Result<()> {
         for name in logins.iter().map(|login| display_name(store, login)) {
-            if let Some(creds) = self.creds_file(&name).filter(|creds| !can_test(creds)) {
-                let file = self.file.path().display();
+            if let Some(creds) = self.0.creds_file(&name).filter(|creds| !can_test(creds)) {
+                let file = self.0.file.path().display();
                 let message =
                     format!("cannot check that {name} has lost access without a current {creds}");
                 let hint = format!("have the server's owner revoke the users that {file} lists");
@@ -139,10 +248,13 @@ impl Adopted<'_> {
     }
 
     /// Returns the users whose JWTs cannot be checked, because their `.creds` files are not here.
-    pub(crate) fn unverified_users<'u>(&self, users: impl Iterator<Item = &'u str>) -> Vec<String> {
+    pub(in crate::broker) fn unverified_users<'u>(
+        &self,
+        users: impl Iterator<Item = &'u str>,
+    ) -> Vec<String> {
         let describe = |name| {
-            let creds = self.creds_file(name).filter(|creds| read_jwt(creds).is_none())?;
-            let file = self.file.path().display();
+            let creds = self.0.creds_file(name).filter(|creds| read_jwt(creds).is_none())?;
+            let file = self.0.file.path().display();
             Some(format!(
                 "{name} cannot log in until the server's owner has issued it as in {file}, and saved \
                  it as {creds}"
@@ -151,7 +263,12 @@ impl Adopted<'_> {
         users.filter_map(describe).collect()
     }
 
-    pub(super) fn unverified_claims(&self) -> Result<Vec<String>> {
+    /// Lists the parts of the accounts file that no client can check.
+    pub(in crate::broker) async fn unverified(&self) -> Result<Vec<String>> {
+        Ok([self.unverified_claims()?, self.0.unverified().await?].concat())
+    }
+
+    fn unverified_claims(&self) -> Result<Vec<String>> {
         let Some(export) = self.read_claims()? else { return Ok(Vec::new()) };
         let mut absent = Vec::new();
         let mut scoped = Vec::new();
@@ -210,4 +327,13 @@ fn misplaced_user(issued: &[(&JwtUser, UserJwt)]) -> Option<String> {
         }
     }
     None
+}
+
+/// Joins the first few names of a list that may have thousands.
+fn some_of(names: &[&str]) -> String {
+    const SHOWN: usize = 5;
+    match names.split_at_checked(SHOWN) {
+        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
+        _ => names.join(", "),
+    }
 }

@@ -1,4 +1,4 @@
-//! A NATS server or cluster that someone else runs.
+//! What the two kinds of NATS server or cluster that someone else runs have in common.
 //!
 //! The mesh cannot change such a server. It writes a file for the owner, and waits until the client
 //! port shows that the owner has acted on it:
@@ -11,56 +11,49 @@
 //! In both cases, [`probe`] then checks that messages pass between the accounts. [`preflight`] runs
 //! before anything is written.
 
-mod include;
-mod jwt;
+pub(super) mod include;
+pub(super) mod jwt;
 mod preflight;
 mod probe;
 
 use std::time::Duration;
 
-use mesh_admin::adoption::{self, AccountsFile, ManagedAccounts};
+use mesh_admin::adoption::{AccountsFile, ManagedAccounts};
+use mesh_admin::atomic_write;
 use mesh_admin::digest::Digest;
+use mesh_admin::genesis::{self, Alarm, AlarmKind, SkippedCheck};
 use mesh_admin::monitor::Monitor;
-use mesh_admin::secrets::SecretStore;
+use mesh_admin::secrets::Endpoint;
 use mesh_manifest::AdoptedServer;
 use tokio::time::{Instant, sleep};
 
-pub(crate) use self::probe::AdoptedClients;
 use super::activation::Activation;
-use super::config::Config;
-use crate::deployment::Deployment;
+use super::context::Context;
+use super::health::{ConnectionLimit, Inspection, Scope, Server, Traffic, nats_alarms};
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::BrokerKind;
 
 /// Each poll before the owner has acted puts a refused login into the server's log.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct Adopted<'a> {
-    deployment: &'a Deployment,
-    server: &'a AdoptedServer,
+#[derive(Debug, Clone)]
+pub(crate) struct Adopted {
+    context: Context,
+    pub(super) server: AdoptedServer,
     file: AccountsFile,
-    accounts: ManagedAccounts,
 }
 
 /// How far the owner has got with the accounts file.
-pub(crate) enum Progress {
+enum Progress {
     /// The owner's next step.
     Waiting(String),
     /// Every member that answers has the accounts.
     Done(Activation),
 }
 
-/// Puts the old accounts back if a rotation is cancelled. Otherwise the owner's next reload would
-/// activate secrets that nobody has received.
-pub(crate) struct Rollback<'a> {
-    server: Adopted<'a>,
+/// Saves the old accounts when it is dropped, unless they have been taken out.
+struct Rollback<'a> {
+    server: &'a Adopted,
     old: Option<String>,
-}
-
-impl Rollback<'_> {
-    pub(crate) fn disarm(mut self) {
-        self.old = None;
-    }
 }
 
 impl Drop for Rollback<'_> {
@@ -70,45 +63,39 @@ impl Drop for Rollback<'_> {
     }
 }
 
-impl<'a> Adopted<'a> {
-    /// Returns `None` unless the mesh file names an adopted server.
-    pub(crate) fn new(deployment: &'a Deployment) -> Option<Self> {
-        let bus = deployment.bus();
-        let server = bus.adopted.as_ref()?;
-        let project = &deployment.project;
-        let path = match (&server.accounts, &server.creds) {
-            (Some(path), _) => project.resolve(path),
-            (None, None) => project.state_dir().join("mesh-accounts.conf"),
-            (None, Some(_)) => project.state_dir().join("mesh-accounts.json"),
+impl Adopted {
+    /// `default_file` is the name of the accounts file in the state directory.
+    fn new(context: Context, server: AdoptedServer, default_file: &str) -> Self {
+        let path = match &server.accounts {
+            Some(path) => context.project.resolve(path),
+            None => context.project.state_dir().join(default_file),
         };
-        let accounts = ManagedAccounts::new(bus, deployment.files.composition().users());
-        Some(Self { deployment, server, file: AccountsFile::new(path), accounts })
+        Self { context, server, file: AccountsFile::new(path) }
     }
 
-    fn uses_jwts(&self) -> bool {
-        self.server.creds.is_some()
+    fn endpoint(&self) -> Result<Endpoint> {
+        let AdoptedServer { url, servers, trust, .. } = self.server.clone();
+        let users = self.context.files.composition().users().iter();
+        let creds_files = users.filter_map(|user| {
+            Some((user.name().to_owned(), self.creds_file(&user.display_name())?))
+        });
+        let endpoint = self.context.endpoint(url, self.context.trust(&trust)?);
+        Ok(Endpoint { servers, creds_files: creds_files.collect(), ..endpoint })
+    }
+
+    /// Returns the absolute path of a user's `.creds` file, if the server uses JWT accounts.
+    fn creds_file(&self, name: &str) -> Option<String> {
+        let dir = self.context.project.resolve(self.server.creds.as_ref()?);
+        let path = std::path::absolute(&dir).unwrap_or(dir).join(format!("{name}.creds"));
+        Some(path.to_string_lossy().into_owned())
+    }
+
+    fn accounts(&self) -> ManagedAccounts {
+        ManagedAccounts::new(self.context.bus(), self.context.files.composition().users())
     }
 
     fn monitor(&self) -> Option<Monitor> {
         self.server.monitor.map(Monitor::new)
-    }
-
-    /// Returns the complete text of the accounts file.
-    pub(crate) fn render(&self, config: &Config, store: &SecretStore) -> Result<String> {
-        if self.uses_jwts() {
-            return Ok(self.render_claims(config, store));
-        }
-        Ok(self.revision(config, self.generation()?.max(1))?.render())
-    }
-
-    /// Writes the accounts file for the owner's next step, without waiting for it.
-    pub(crate) fn write(&self, config: &Config, store: &SecretStore) -> Result<()> {
-        let text = if self.is_unreserved()? {
-            self.reservation(store)?.render()
-        } else {
-            self.render(config, store)?
-        };
-        self.save(&text)
     }
 
     /// Replaces the accounts file. Its digest lets `status` notice if someone puts an older one back.
@@ -118,76 +105,42 @@ impl<'a> Adopted<'a> {
     }
 
     fn digest_file(&self) -> AccountsFile {
-        AccountsFile::new(self.deployment.project.state_dir().join("mesh-accounts.digest"))
+        AccountsFile::new(self.context.project.state_dir().join("mesh-accounts.digest"))
     }
 
-    /// Returns a guard that writes the store's active secrets when it is dropped.
-    pub(crate) fn rollback(self, store: &SecretStore) -> Result<Rollback<'a>> {
-        let config = Config::new(self.deployment, BrokerKind::Nats, store, &[])?;
-        let old = (!self.is_unreserved()?).then(|| self.render(&config, store)).transpose()?;
-        Ok(Rollback { server: self, old })
+    /// Records that the server has loaded the users, after which it must have one of our revisions.
+    fn record_installation(&self) -> Result<()> {
+        let project = &self.context.project;
+        let restored = project.is_restored().then(|| project.restored_marker());
+        for marker in restored.into_iter().chain([project.installed_marker()]) {
+            atomic_write::write(&marker, b"", 0o600).map_err(Error::io(&marker))?;
+        }
+        Ok(())
     }
 
-    /// Writes the accounts, and waits until the owner has made them live.
-    pub(crate) async fn publish(&self, config: &Config, store: &SecretStore) -> Result<Activation> {
-        // A revocation must reach the file even if the server is down.
-        let before = match self.monitor() {
-            Some(monitor) if !self.uses_jwts() => monitor.snapshot().await.ok(),
-            _ => None,
-        };
-        let mut ours = self.accounts.clone();
-        ours.names.extend(self.file.account_names());
-
-        self.write(config, store)?;
-        if self.is_unreserved()? {
-            self.wait_for_owner(|| self.progress()).await?;
-            self.save(&self.render(config, store)?)?;
+    /// Awaits the `publication` of new accounts, and saves the `old` ones again if it fails or is
+    /// cancelled. Otherwise the owner's next reload would activate secrets that nobody has received.
+    async fn or_roll_back(
+        &self,
+        old: Option<String>,
+        publication: impl Future<Output = Result<Activation>>,
+    ) -> Result<Activation> {
+        let mut rollback = Rollback { server: self, old };
+        let result = publication.await;
+        if result.is_ok() {
+            rollback.old = None;
+        } else if rollback.old.is_some() {
+            self.context.project.note(
+                "the accounts file has the old secrets again; a server that has loaded the new \
+                 ones refuses these users until you repeat this command or it loads that file",
+            );
         }
-        let activation = self.wait_for_owner(|| self.progress()).await?;
-        self.record_installation()?;
-
-        if let Some((before, monitor)) = before.zip(self.monitor()) {
-            for change in adoption::check_unchanged(&before, &monitor.snapshot().await?, &ours) {
-                self.deployment.project.note(format!("{}; {}", change.message, change.hint));
-            }
-        }
-        Ok(activation)
+        result
     }
 
-    /// Waits until the modules' messages reach the streams and come back. The accounts must be live,
-    /// and the controller's credentials current.
-    pub(crate) async fn activate_imports(&self, store: &SecretStore) -> Result<()> {
-        if let Progress::Done(_) = self.import_progress().await? {
-            return Ok(());
-        }
-        if !self.uses_jwts() {
-            let config = Config::new(self.deployment, BrokerKind::Nats, store, &[])?;
-            let generation = self.generation()?.saturating_add(1);
-            self.save(&self.revision(&config, generation)?.render())?;
-            self.wait_for_owner(|| self.progress()).await?;
-        }
-        self.wait_for_owner(|| self.import_progress()).await.map(drop)
-    }
-
-    /// Checks the accounts and the imports between them, once.
-    pub(crate) async fn inspect(&self) -> Result<Progress> {
-        if self.digest_file().read()? != Digest::compute(self.file.read()?).to_string() {
-            return Ok(restore_file());
-        }
-        let accounts = self.progress().await?;
-        if let Progress::Waiting(_) = accounts {
-            return Ok(accounts);
-        }
-        let imports = self.import_progress().await?;
-        if let Progress::Waiting(_) = imports {
-            return Ok(imports);
-        }
-        Ok(accounts)
-    }
-
-    /// Lists the parts of the accounts file that no client can check.
-    pub(crate) async fn unverified(&self) -> Result<Vec<String>> {
-        let mut parts = if self.uses_jwts() { self.unverified_claims()? } else { Vec::new() };
+    /// Lists what no client can check on a cluster.
+    pub(super) async fn unverified(&self) -> Result<Vec<String>> {
+        let mut parts = Vec::new();
         if self.greeting().await?.cluster.is_some() {
             parts.extend(self.unreached_members().await?);
             let file = self.file.path().display();
@@ -196,16 +149,12 @@ impl<'a> Adopted<'a> {
         Ok(parts)
     }
 
-    async fn progress(&self) -> Result<Progress> {
-        if self.uses_jwts() { self.claims_progress().await } else { self.revision_progress().await }
-    }
-
     /// Polls until the project's timeout, and reports each new step that the owner must take.
     async fn wait_for_owner<F>(&self, check: impl Fn() -> F) -> Result<Activation>
     where
         F: Future<Output = Result<Progress>>,
     {
-        let project = &self.deployment.project;
+        let project = &self.context.project;
         let started = Instant::now();
         let mut requested = String::new();
         loop {
@@ -229,18 +178,101 @@ impl<'a> Adopted<'a> {
             sleep(POLL_INTERVAL).await;
         }
     }
+
+    /// Only an audit awaits the checks of the `accounts` and of the `imports` between them.
+    async fn inspect_servers(
+        &self,
+        traffic: Traffic,
+        inspection: &mut Inspection,
+        accounts: impl Future<Output = Result<Progress>>,
+        imports: impl Future<Output = Result<Progress>>,
+    ) {
+        let alarms = &mut inspection.alarms;
+        if traffic == Traffic::Active {
+            inspection.server = self.inspect_monitor(alarms).await;
+        }
+        // No events depend on the idle target of a cutover.
+        let kind = match traffic {
+            Traffic::Active => AlarmKind::Server,
+            Traffic::Idle => AlarmKind::Configuration,
+        };
+        let outage = |error: Error| Alarm::new(kind, error.message, error.hint);
+        match (inspection.scope, traffic) {
+            (Scope::Live, Traffic::Idle) => {}
+            (Scope::Live, Traffic::Active) => {
+                alarms.extend(self.check_one_member().await.err().map(outage));
+            }
+            (Scope::Audit, _) => {
+                match self.audit(accounts, imports).await {
+                    Ok(progress) => {
+                        alarms.extend(progress.alarm(kind));
+                        alarms.extend(self.check_streams().await.err().map(outage));
+                    }
+                    Err(error) => alarms.push(outage(error)),
+                }
+                // A failure to connect has just become an alarm.
+                alarms.extend(self.unreached_members().await.unwrap_or_default().map(|part| {
+                    let hint = "see docs/reference/adoption.md";
+                    Alarm::new(AlarmKind::Notice, format!("not checked: {part}"), hint)
+                }));
+            }
+        }
+    }
+
+    async fn audit(
+        &self,
+        accounts: impl Future<Output = Result<Progress>>,
+        imports: impl Future<Output = Result<Progress>>,
+    ) -> Result<Progress> {
+        if self.digest_file().read()? != Digest::compute(self.file.read()?).to_string() {
+            return Ok(restore_file());
+        }
+        let accounts = accounts.await?;
+        if let Progress::Done(_) = accounts
+            && let waiting @ Progress::Waiting(_) = imports.await?
+        {
+            return Ok(waiting);
+        }
+        Ok(accounts)
+    }
+
+    /// Returns `None` unless the mesh file names the monitoring port.
+    async fn inspect_monitor(&self, alarms: &mut Vec<Alarm>) -> Option<Server> {
+        let monitor = self.server.monitor?;
+        let varz = Monitor::new(monitor).varz().await;
+        if let Ok(varz) = &varz {
+            let limit = ConnectionLimit(varz.max_connections, "the server's `max_connections`");
+            alarms.extend(nats_alarms(&Monitor::new(monitor), varz, limit).await);
+        }
+        let error = varz.as_ref().err().map(ToString::to_string);
+        Some(Server { monitor, varz: varz.ok(), disk: None, error, reload: None, live: None })
+    }
+
+    async fn inspect_streams(&self, inspection: &Inspection) -> Result<genesis::Status> {
+        let mut status = inspection.read_streams(&self.context).await?;
+        let disks = SkippedCheck::Other("the disks of an adopted server".to_owned());
+        status.genesis.unsupported.push(disks);
+        Ok(status)
+    }
+}
+
+impl Progress {
+    /// `outage` is the kind of alarm for what stops events, or soon may.
+    fn alarm(self, outage: AlarmKind) -> Option<Alarm> {
+        match self {
+            Self::Waiting(step) => {
+                let message = "the mesh's latest accounts are not live on the server";
+                Some(Alarm::new(AlarmKind::Configuration, message, step))
+            }
+            Self::Done(activation) => activation.unconfirmed().first().map(|silent| {
+                let message = format!("{silent}; it may admit revoked users");
+                Alarm::new(outage, message, "ask the server's owner to check the cluster")
+            }),
+        }
+    }
 }
 
 /// The step for an accounts file that is missing or has been replaced.
 fn restore_file() -> Progress {
     Progress::Waiting("restore the accounts file with `mesh apply`".to_owned())
-}
-
-/// Joins the first few names of a list that may have thousands.
-fn some_of(names: &[&str]) -> String {
-    const SHOWN: usize = 5;
-    match names.split_at_checked(SHOWN) {
-        Some((shown, rest @ [_, ..])) => format!("{} and {} more", shown.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }

@@ -2,54 +2,59 @@
 
 use mesh_admin::adoption::{self, Finding, ServerRequirements};
 use mesh_admin::monitor::Snapshot;
-use mesh_admin::secrets::SecretStore;
 use mesh_transport_nats::Greeting;
 use mesh_transport_util::NatsFeature;
 
 use super::Adopted;
+use crate::broker::interface::Review;
 use crate::error::{Error, Result};
 
-const UNSEEN: &str = "without `monitor` under `[bus]`, the server's other accounts cannot be \
-    checked; its owner should read the notes at the top of the accounts file";
-const ANONYMOUS: &str = "the server admits clients without a login; unless it has a \
-    `no_auth_user`, they lose access once it has the mesh's users";
+/// What the server shows, and what the checks have found so far.
+pub(super) struct Preflight {
+    pub(super) greeting: Greeting,
+    /// `None` unless the mesh file names the monitoring port.
+    pub(super) snapshot: Option<Snapshot>,
+    pub(super) findings: Vec<Finding>,
+    pub(super) warnings: Vec<&'static str>,
+}
 
-impl Adopted<'_> {
-    /// Runs the checks that the client port and, if it is known, the monitoring port allow. Returns
-    /// warnings.
-    pub(crate) async fn check(&self, store: &SecretStore) -> Result<Vec<&'static str>> {
-        let greeting = self.greeting().await?;
-        let mut findings = self.check_greeting(&greeting);
-        findings.extend(self.check_file(store)?);
-
-        let mut warnings = Vec::new();
-        if let Some(monitor) = self.monitor() {
-            let snapshot = monitor.snapshot().await?;
-            warnings.extend(adoption::sync_warning(&snapshot));
-            findings.extend(self.check_snapshot(&snapshot));
-        } else if self.is_unreserved()? {
-            warnings.push(UNSEEN);
-            warnings.extend((!greeting.auth_required).then_some(ANONYMOUS));
-            // An included account silently replaces one of the same name.
-            if self.deployment.bus().account_prefix.as_str().is_empty() {
-                let message = format!("{} may be another mesh's account", self.accounts.streams);
-                let hint = "set an `account_prefix` under `[bus]` that nobody else uses";
-                findings.push(Finding::new("no-prefix", message, hint));
-            }
-        }
-        if findings.is_empty() {
-            return Ok(warnings);
+impl Preflight {
+    /// Fails if there is a finding.
+    pub(super) fn into_review(self) -> Result<Review> {
+        if self.findings.is_empty() {
+            let notes = self.warnings.into_iter().map(str::to_owned).collect();
+            return Ok(Review { changes: Vec::new(), notes });
         }
         let describe = |it: &Finding| format!("  {}: {}; {}", it.code, it.message, it.hint);
-        let findings = Vec::from_iter(findings.iter().map(describe)).join("\n");
+        let findings = Vec::from_iter(self.findings.iter().map(describe)).join("\n");
         let message = format!("cannot use the server under `[bus.adopted]`:\n{findings}");
         let hint = "nothing was changed; resolve this, then run the command again";
         Err(Error::refused(message, hint))
     }
+}
+
+impl Adopted {
+    /// Runs the checks that apply to every adopted server. An accounts file may be overwritten only
+    /// if this mesh `has_written_file`.
+    pub(super) async fn preflight(&self, has_written_file: bool) -> Result<Preflight> {
+        let greeting = self.greeting().await?;
+        let mut findings = self.check_greeting(&greeting);
+        if !has_written_file && !self.file.read()?.trim().is_empty() {
+            let message = format!("this mesh did not write {}", self.file.path().display());
+            let hint = "set `accounts` under `[bus.adopted]` to a new file";
+            findings.push(Finding::new("file-exists", message, hint));
+        }
+        let snapshot = match self.monitor() {
+            Some(monitor) => Some(monitor.snapshot().await?),
+            None => None,
+        };
+        let warnings = Vec::from_iter(snapshot.as_ref().and_then(adoption::sync_warning));
+        Ok(Preflight { greeting, snapshot, findings, warnings })
+    }
 
     /// Fails if the server's version cannot deliver declarations to hosts. An unreachable server
     /// passes, because a host waits for it.
-    pub(crate) async fn check_hosts(&self) -> Result<()> {
+    pub(super) async fn check_hosts(&self) -> Result<()> {
         let Ok(greeting) = self.greeting().await else { return Ok(()) };
         let supported = NatsFeature::Hosts.check(&greeting.version);
         supported.map_err(|reason| Error::refused(reason, "run the modules without hosts"))
@@ -58,8 +63,11 @@ impl Adopted<'_> {
     fn check_greeting(&self, greeting: &Greeting) -> Vec<Finding> {
         let mut findings = Vec::new();
         let mut fail = |code, message: &str, hint| findings.push(Finding::new(code, message, hint));
-        let feature =
-            if self.deployment.has_hosts() { NatsFeature::Hosts } else { NatsFeature::Consumers };
+        let feature = if self.context.files.has_hosts() {
+            NatsFeature::Hosts
+        } else {
+            NatsFeature::Consumers
+        };
         if let Err(reason) = feature.check(&greeting.version) {
             fail("version", &reason, "ask the server's owner");
         }
@@ -73,7 +81,7 @@ impl Adopted<'_> {
             let message = "client certificates are required, but credentials contain none";
             fail("client-certificates", message, "turn `verify` off, or use another server");
         }
-        let needed = self.deployment.bus().limits.max_payload;
+        let needed = self.context.bus().limits.max_payload;
         if greeting.max_payload < needed.into() {
             let message =
                 format!("max_payload is {}, but the mesh needs {needed}", greeting.max_payload);
@@ -86,47 +94,8 @@ impl Adopted<'_> {
         findings
     }
 
-    /// Checks that writing the accounts file overwrites nothing of someone else's.
-    fn check_file(&self, store: &SecretStore) -> Result<Option<Finding>> {
-        let existing = self.file.read()?;
-        let is_ours = if self.uses_jwts() {
-            self.read_claims()?.is_some()
-        } else {
-            // Every secret may have been rotated since a backup was made.
-            let is_restored = self.deployment.project.is_restored()
-                && self.file.account_names().contains(&self.accounts.streams);
-            let mut hashes = store.records().map(|(_, record)| record.verifier.as_str());
-            is_restored || hashes.any(|hash| !hash.is_empty() && existing.contains(hash))
-        };
-        Ok((!is_ours && !existing.trim().is_empty()).then(|| {
-            let message = format!("this mesh did not write {}", self.file.path().display());
-            Finding::new(
-                "file-exists",
-                message,
-                "set `accounts` under `[bus.adopted]` to a new file",
-            )
-        }))
-    }
-
-    fn check_snapshot(&self, snapshot: &Snapshot) -> Vec<Finding> {
-        // The owner of a server with JWT accounts decides where the users go.
-        if self.uses_jwts() {
-            return adoption::check_limits(snapshot, self.requirements());
-        }
-        let mut written = self.file.account_names();
-        let is_ours = self.was_installed() || written.contains(&self.accounts.streams);
-        if !is_ours || !snapshot.has_account(&self.accounts.streams) {
-            return adoption::check_shared_server(snapshot, &self.accounts, self.requirements());
-        }
-        // The file may have been lost, but these accounts exist from the start.
-        written.extend(adoption::ManagedAccounts::new(self.deployment.bus(), &[]).names);
-        let mut findings = adoption::check_new_accounts(snapshot, &written, &self.accounts);
-        findings.extend(adoption::check_limits(snapshot, self.requirements()));
-        findings
-    }
-
-    fn requirements(&self) -> ServerRequirements {
-        let topology = self.deployment.files.composition().topology();
+    pub(super) fn requirements(&self) -> ServerRequirements {
+        let topology = self.context.files.composition().topology();
         let windows = topology.streams().iter().map(|stream| stream.deduplication_window);
         let in_flight = topology.consumers().iter().map(|consumer| consumer.config.max_ack_pending);
         ServerRequirements {

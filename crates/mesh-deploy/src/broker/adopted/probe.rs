@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use mesh_admin::cluster::MemberStatus;
+use mesh_admin::genesis::{Alarm, AlarmKind};
 use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
@@ -17,9 +18,9 @@ use mesh_transport_nats::{Endpoint, Greeting, NatsProbe};
 
 use super::{Adopted, Progress};
 use crate::broker::activation::Activation;
-use crate::deployment::Deployment;
+use crate::broker::context::Role;
+use crate::broker::issued;
 use crate::error::{Error, Result};
-use crate::issued;
 use crate::project::BrokerKind;
 
 /// Returns the principal for a login that is not the controller's. It only names the connection.
@@ -55,10 +56,10 @@ pub(super) fn failed(error: TransportError) -> Error {
     Error::unavailable(format!("cannot inspect the server: {error}"), hint)
 }
 
-impl Adopted<'_> {
+impl Adopted {
     /// Reads the server's greeting, which also proves the mesh file's address and certificates.
     pub(super) async fn greeting(&self) -> Result<Greeting> {
-        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        let endpoint = self.endpoint()?;
         let mut anonymous: Endpoint = endpoint.url.to_string().parse().map_err(failed)?;
         anonymous.servers.extend(endpoint.servers.into_iter().skip(1));
         let tls = mesh_transport_nats::Tls::new((&endpoint.trust).into());
@@ -66,15 +67,15 @@ impl Adopted<'_> {
     }
 
     /// Returns whether the mesh has created its streams, and the server admits its controller.
-    pub(crate) async fn is_running(&self) -> Result<bool> {
-        let controller = self.deployment.project.controller_credential(BrokerKind::Nats);
-        Ok(self.deployment.has_streams() && self.log_in_with(&controller).await?.is_some())
+    pub(in crate::broker) async fn is_running(&self) -> Result<bool> {
+        let controller = self.context.controller_credential();
+        Ok(self.context.has_streams() && self.log_in_with(&controller).await?.is_some())
     }
 
     /// Returns a credential's secret with the mesh file's address, or `None` if there is no secret.
     fn credential(&self, file: &Path) -> Result<Option<Credential>> {
         let Ok(credential) = read_credential(file) else { return Ok(None) };
-        let endpoint = self.deployment.endpoint(BrokerKind::Nats)?;
+        let endpoint = self.endpoint()?;
         let credential = issued::redirect(&credential, credential.principal(), &endpoint)?;
         let has_secret = credential.creds_file().is_none_or(|path| Path::new(path).exists());
         Ok(has_secret.then_some(credential))
@@ -93,8 +94,8 @@ impl Adopted<'_> {
 
     /// Returns the credential of the controller's user in the modules' account.
     pub(super) fn edge_credential(&self) -> PathBuf {
-        let project = &self.deployment.project;
-        match self.deployment.bus().isolation {
+        let project = &self.context.project;
+        match self.context.bus().isolation {
             Isolation::Split => project.controller_edge_credential(),
             Isolation::OneAccount => project.controller_credential(BrokerKind::Nats),
         }
@@ -126,7 +127,7 @@ impl Adopted<'_> {
     }
 
     /// Describes what stays unchecked if some members of a cluster cannot be reached.
-    pub(crate) async fn unreached_members(&self) -> Result<Option<String>> {
+    pub(super) async fn unreached_members(&self) -> Result<Option<String>> {
         let reached = self.on_each_member().await?;
         let is_clustered = reached.values().any(NatsProbe::is_clustered);
         if !is_clustered || reached.len() >= self.expected_members() {
@@ -138,42 +139,33 @@ impl Adopted<'_> {
         )))
     }
 
-    /// Tries each export between the modules' account and that of the streams.
-    pub(super) async fn import_progress(&self) -> Result<Progress> {
-        if self.deployment.bus().isolation == Isolation::OneAccount {
+    /// Tries each export between the modules' account and that of the streams. `remedy` is what
+    /// the owner must do about one that fails.
+    pub(super) async fn import_progress(&self, remedy: &str) -> Result<Progress> {
+        if self.context.bus().isolation == Isolation::OneAccount {
             return Ok(Progress::Done(Activation::Live));
         }
-        let controller = self.deployment.project.controller_credential(BrokerKind::Nats);
+        let controller = self.context.controller_credential();
         let bus = self.require_login(&controller).await?;
         for (member, edge) in self.on_each_member().await? {
             // One at a time, because nats-server 2.12 loses some of a client's concurrent traces.
             for export in Export::all() {
                 if !edge.imports(&bus, &export).await.map_err(failed)? {
-                    return Ok(Progress::Waiting(self.repair_step(&export, &member)));
+                    let (Export::Service(subject)
+                    | Export::StreamedService(subject)
+                    | Export::MappedService { subject, .. }
+                    | Export::Stream(subject)) = export;
+                    return Ok(Progress::Waiting(format!(
+                        "{subject} does not pass between the accounts on {member}: {remedy}"
+                    )));
                 }
             }
         }
         Ok(Progress::Done(Activation::Live))
     }
 
-    fn repair_step(&self, export: &Export, member: &str) -> String {
-        let (Export::Service(subject)
-        | Export::StreamedService(subject)
-        | Export::MappedService { subject, .. }
-        | Export::Stream(subject)) = export;
-        let remedy = if self.uses_jwts() {
-            let file = self.file.path().display();
-            format!(
-                "set up its export and import as in {file}, then push both accounts in that order"
-            )
-        } else {
-            "run `mesh apply`, which prepares the further reload that this needs".to_owned()
-        };
-        format!("{subject} does not pass between the accounts on {member}: {remedy}")
-    }
-
     /// Checks the last step of the modules' path, from each member to an existing stream.
-    pub(crate) async fn check_streams(&self) -> Result<()> {
+    pub(in crate::broker) async fn check_streams(&self) -> Result<()> {
         for (member, edge) in self.on_each_member().await? {
             self.check_stream_through(&member, &edge).await?;
         }
@@ -181,7 +173,7 @@ impl Adopted<'_> {
     }
 
     /// Like [`check_streams`](Self::check_streams), but with one login, so that it can be polled.
-    pub(crate) async fn check_one_member(&self) -> Result<()> {
+    pub(super) async fn check_one_member(&self) -> Result<()> {
         let edge = self.require_login(&self.edge_credential()).await?;
         self.check_stream_through("the server", &edge).await
     }
@@ -199,10 +191,10 @@ impl Adopted<'_> {
 
     /// Returns a stream's subject on which the controller may publish from the modules' account.
     fn stream_subject(&self) -> Option<Subject> {
-        let filter = match self.deployment.bus().isolation {
+        let filter = match self.context.bus().isolation {
             Isolation::OneAccount => return "mesh.events.dead".parse().ok(),
             // A cutover closes EVENTS on its target.
-            Isolation::Split if self.deployment.is_on_amqp() => "mesh.control.*.report",
+            Isolation::Split if self.context.role == Role::Target => "mesh.control.*.report",
             Isolation::Split => "mesh.events.*.>",
         };
         Some(Export::Service(filter.parse().ok()?).probe_subject())
@@ -211,7 +203,7 @@ impl Adopted<'_> {
     /// Returns the least size of a cluster. A client cannot list the members, but there is one for
     /// each replica and for each address in the mesh file.
     pub(super) fn expected_members(&self) -> usize {
-        let replicas = self.deployment.files.composition().topology().replicas();
+        let replicas = self.context.files.composition().topology().replicas();
         usize::from(replicas).max(self.server.servers.len())
     }
 
@@ -233,21 +225,40 @@ impl Adopted<'_> {
         );
         Activation::Unconfirmed(vec![MemberStatus::silent(detail); expected - answered.len()])
     }
+}
 
-    /// Returns the number of connections of each user in the modules' account, except for the
-    /// controller. Fails while a member is silent, because that member may still have clients.
-    pub(crate) async fn clients(&self) -> Result<BTreeMap<Principal, usize>> {
-        let probe = self.require_login(&self.edge_credential()).await?;
-        let clients = probe.clients(self.expected_members()).await.map_err(failed)?;
-        if let [silent, ..] = self.activation(&probe, clients.keys()).unconfirmed() {
+/// The clients in the modules' account, except for the controller.
+#[derive(Debug)]
+pub(in crate::broker) struct AdoptedClients {
+    pub(super) server: Adopted,
+    pub(super) key: ClientKey,
+}
+
+/// What tells the principal of a client.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum ClientKey {
+    Login,
+    /// The connection's name. A JWT's user is a public key, which says nothing about the principal.
+    Name,
+}
+
+impl AdoptedClients {
+    /// Counts each user's connections. Fails while a member is silent, because it may have clients.
+    async fn count(&self) -> Result<BTreeMap<Principal, usize>> {
+        let Self { server, key } = self;
+        let probe = server.require_login(&server.edge_credential()).await?;
+        let clients = probe.clients(server.expected_members()).await.map_err(failed)?;
+        if let [silent, ..] = server.activation(&probe, clients.keys()).unconfirmed() {
             return Err(Error::unavailable(silent, "ask the server's owner to check the cluster"));
         }
 
-        // A JWT's user is a public key, which says nothing about the principal.
         let mut principals = BTreeMap::new();
-        for user in self.deployment.files.composition().users() {
+        for user in server.context.files.composition().users() {
             let principal = user.principal();
-            let key = if self.uses_jwts() { principal.to_string() } else { user.name().to_owned() };
+            let key = match key {
+                ClientKey::Login => user.name().to_owned(),
+                ClientKey::Name => principal.to_string(),
+            };
             if !user.account().is_federation() && !matches!(principal, Principal::Controller { .. })
             {
                 principals.insert(key, principal);
@@ -255,24 +266,31 @@ impl Adopted<'_> {
         }
         let mut counts = BTreeMap::new();
         for client in clients.into_values().flatten() {
-            let key = if self.uses_jwts() { client.name } else { client.authorized_user };
+            let key = match key {
+                ClientKey::Login => client.authorized_user,
+                ClientKey::Name => client.name,
+            };
             if let Some(principal) = principals.get(&key) {
                 *counts.entry((*principal).clone()).or_default() += 1;
             }
         }
         Ok(counts)
     }
-}
 
-/// The [`ClientDirectory`] of a cutover's adopted target.
-#[derive(Debug)]
-pub(crate) struct AdoptedClients(pub(crate) Deployment);
+    /// Reports the users of a server that should be idle.
+    pub(in crate::broker) async fn early_use(&self) -> Result<Vec<Alarm>> {
+        let alarm = |user| {
+            let message = format!("on the cutover's target, {user} is connected");
+            Alarm::new(AlarmKind::Cutover, message, "keep the mesh on its current broker for now")
+        };
+        Ok(self.count().await?.into_keys().map(alarm).collect())
+    }
+}
 
 #[async_trait]
 impl ClientDirectory for AdoptedClients {
     async fn clients(&self) -> Result<BTreeMap<Principal, usize>, TransportError> {
-        let Some(server) = Adopted::new(&self.0) else { return Ok(BTreeMap::new()) };
-        server.clients().await.map_err(|error| {
+        self.count().await.map_err(|error| {
             TransportError::new(port::ErrorKind::Disconnected, Operation::Inspect)
                 .with_detail(error.message)
         })

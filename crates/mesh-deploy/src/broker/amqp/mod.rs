@@ -1,0 +1,167 @@
+//! A virtual host on RabbitMQ or LavinMQ.
+//!
+//! Everything here goes through the [`management`] API. [`plan`] compares the mesh files with the
+//! broker's [`export`], [`update`] applies them, and [`inspect`] finds the alarms.
+
+mod export;
+mod inspect;
+mod management;
+mod placement;
+mod plan;
+mod policies;
+mod queues;
+mod update;
+
+use std::collections::BTreeSet;
+
+use async_trait::async_trait;
+use mesh_admin::genesis;
+use mesh_admin::secrets::{Endpoint, SecretStore};
+use mesh_core::name::UserName;
+use mesh_manifest::AmqpBroker;
+use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+
+pub(crate) use self::export::Export;
+use self::management::Management;
+pub(crate) use self::update::Update;
+use super::activation::Activation;
+use super::config::{self, Config};
+use super::context::{Account, Context};
+use super::health::{Inspection, Traffic};
+use super::interface::{Action, Broker, Changed, Owner, Review, no_tokens};
+use super::issued;
+use crate::error::{Error, Result};
+
+const LAVINMQ_WARNING: &str =
+    "LavinMQ has no topic permissions, so it does not enforce `emits` or `calls`";
+const LAVINMQ_HINT: &str = "see docs/reference/lavinmq.md";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Amqp {
+    context: Context,
+    settings: AmqpBroker,
+}
+
+#[async_trait]
+impl Broker for Amqp {
+    fn context(&self) -> &Context {
+        &self.context
+    }
+
+    fn owner(&self) -> Owner {
+        Owner::Other
+    }
+
+    fn endpoint(&self) -> Result<Endpoint> {
+        let AmqpBroker { url, trust, .. } = &self.settings;
+        Ok(self.context.endpoint(url.clone(), self.context.trust(trust)?))
+    }
+
+    async fn confirm_current(&self) -> Result<()> {
+        let management = self.management()?;
+        management.confirm_current(&management.export().await?)
+    }
+
+    async fn prepare(&self, action: Action<'_>) -> Result<()> {
+        match action {
+            Action::Admit(accounts, store) => self.management()?.check_names(accounts, store).await,
+            Action::ReplaceSecrets(accounts, store) => {
+                let management = self.management()?;
+                management.check_names(accounts, store).await?;
+                management.check_exclusive(accounts).await
+            }
+            Action::IssueToken(node) => Err(no_tokens("RabbitMQ", node)),
+            Action::Change | Action::IssueMissing(_) | Action::RunHost | Action::Export => Ok(()),
+        }
+    }
+
+    /// During a cutover, `apply` leaves the broker alone.
+    async fn plan(&self, old: Option<&Context>, store: &SecretStore) -> Result<Review> {
+        if self.context.project.cutover_phase()?.is_active() {
+            return Ok(Review::default());
+        }
+        plan::compare(old.cloned().and_then(Self::new).as_ref(), self, store).await
+    }
+
+    async fn install(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
+        issued::refresh(&self.context, &self.endpoint()?)?;
+        self.publish(store, &[]).await
+    }
+
+    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+        let config = Config::new(&self.context, store, staged)?;
+        self.management()?.publish(&config, store).await
+    }
+
+    async fn submit(&self, store: &SecretStore) -> Result<()> {
+        self.publish(store, &[]).await.map(drop)
+    }
+
+    /// RabbitMQ keeps the connections of an old password open.
+    async fn complete_rotation(&self, accounts: &[Account]) -> Result<Activation> {
+        let management = self.management()?;
+        for account in accounts {
+            management.disconnect(&account.principal).await?;
+        }
+        Ok(Activation::Live)
+    }
+
+    async fn remove_users(
+        &self,
+        _: &SecretStore,
+        users: &BTreeSet<UserName>,
+    ) -> Result<Activation> {
+        self.management()?.remove_users(users).await
+    }
+
+    fn export(&self, store: &SecretStore) -> Result<String> {
+        Ok(Config::new(&self.context, store, &[])?.amqp_definitions(self.vhost())?.render())
+    }
+
+    async fn inspect_servers(&self, traffic: Traffic, inspection: &mut Inspection) -> Result<()> {
+        if traffic == Traffic::Active {
+            inspection.alarms.extend(inspect::nodes(self).await);
+        }
+        Ok(())
+    }
+
+    async fn inspect_streams(&self, inspection: &mut Inspection) -> Result<genesis::Status> {
+        inspect::queues(self, inspection).await
+    }
+}
+
+impl Amqp {
+    /// Returns `None` unless the mesh file has `[bus.amqp]`.
+    pub(crate) fn new(context: Context) -> Option<Self> {
+        let settings = context.bus().amqp.clone()?;
+        Some(Self { context, settings })
+    }
+
+    pub(crate) fn vhost(&self) -> &str {
+        &self.settings.vhost
+    }
+
+    /// Reads the administrator's login.
+    pub(crate) fn management(&self) -> Result<Management<'_>> {
+        Management::new(self)
+    }
+
+    /// Lets a restored directory override the broker's latest change, but no later one. Returns what
+    /// the broker has, or `None` if it does not answer.
+    pub(crate) async fn override_latest_change(&self) -> Result<Option<Export>> {
+        let Ok(management) = self.management() else { return Ok(None) };
+        let Ok(export) = management.export().await else { return Ok(None) };
+        if let Some(id) = export.latest_change() {
+            management.history().record(id)?;
+        }
+        Ok(Some(export))
+    }
+
+    /// Returns the queues, bindings and permissions of all users, with placeholders as hashes.
+    fn layout(&self) -> Result<Definitions> {
+        let placeholder = |_: &str| Some(PasswordHash::from_parts([0; 4], [0; 32]));
+        let layout =
+            self.context.files.composition().rabbit_definitions(self.vhost(), &placeholder);
+        layout.map_err(|error| Error::invalid(error, config::HINT))
+    }
+}
