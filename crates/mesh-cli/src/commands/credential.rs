@@ -68,7 +68,8 @@ struct UserArgs {
     /// Users, such as n1.shop, host.n1, person.ada or controller. `shop` is enough if it has one node.
     #[arg(value_name = "USER")]
     users: Vec<String>,
-    /// Select every user of the mesh on this node.
+    /// Select the host, the builder and the modules of this node. Once a controller has run, only
+    /// `mesh node token --replace` or `mesh node add --replace` gives a host a new secret.
     #[arg(long, value_name = "NODE")]
     node: Option<NodeName>,
 }

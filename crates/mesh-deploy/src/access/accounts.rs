@@ -108,7 +108,7 @@ pub(crate) async fn sync(broker: &dyn Broker, stores: &mut Stores) -> Result<Syn
         deactivated: deactivated.iter().cloned().collect(),
     };
     Ok(Synced {
-        activation: broker.install(store, &changed).await?,
+        activation: broker.sync_accounts(store, &changed).await?,
         issued: issued_files(new_accounts),
         deactivated: deactivated.iter().map(|login| display_name(store, login)).collect(),
     })
@@ -141,7 +141,7 @@ fn issued_files(accounts: Vec<Account>) -> Vec<IssuedFile> {
 /// it therefore produces the same configuration, which the owner of a server may load in between.
 async fn issue_missing(broker: &dyn Broker, stores: &mut Stores) -> Result<Vec<Account>> {
     let context = broker.context();
-    broker.prepare(Action::IssueMissing(stores.get(broker.protocol())?)).await?;
+    broker.prepare(Action::IssueMissing).await?;
     let endpoint = broker.endpoint()?;
     issued::prepare_dirs(context)?;
     let missing = find_missing(context, &endpoint, stores)?;

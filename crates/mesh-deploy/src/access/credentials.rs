@@ -260,12 +260,15 @@ impl Project {
         let primary = deployment.brokers.primary();
         let accounts = Vec::from_iter(restorable.iter().map(|(_, account)| account.clone()));
         session.check_others(primary, &accounts)?;
-        primary.prepare(Action::Admit(&accounts, session.stores.get(primary.protocol())?)).await?;
+        primary
+            .prepare(Action::Restore(&accounts, session.stores.get(primary.protocol())?))
+            .await?;
         for (broker, account) in restorable {
             let changed = session.stores.get(broker)?.restore(&account.login)?;
             session.report.push(account.name, changed, None);
         }
-        let activation = primary.publish(session.stores.get(primary.protocol())?, &[]).await?;
+        let activation =
+            primary.send_and_confirm(session.stores.get(primary.protocol())?, &[]).await?;
         session.report.activation = activation.require_quorum()?;
         session.update_target().await?;
         Ok(session.close())
@@ -448,10 +451,11 @@ impl<'a> Session<'a> {
         let mut rotation = Rotation::stage(store, targets.clone(), options, now())?;
 
         let logins = Vec::from_iter(accounts.iter().map(|account| account.login.clone()));
-        let activation = broker.publish(store, &logins).await.and_then(Activation::require_quorum);
+        let activation =
+            broker.send_and_confirm(store, &logins).await.and_then(Activation::require_quorum);
         if activation.is_err() {
             // If this fails too, the next `apply` returns to the old secrets.
-            let _ = broker.submit(store).await;
+            let _ = broker.send_accounts(store).await;
         }
         self.report.activation.merge(activation?);
 

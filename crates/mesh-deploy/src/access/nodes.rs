@@ -198,7 +198,7 @@ impl Project {
             let logins = users_on(node, store);
             let mut accounts = broker.accounts();
             accounts.retain(|account| logins.contains(&account.login));
-            broker.prepare(Action::Admit(&accounts, store)).await?;
+            broker.prepare(Action::Reissue(&accounts, store)).await?;
             accounts.iter().try_for_each(|account| remove(&account.file))?;
             for login in logins
                 .iter()
@@ -242,7 +242,7 @@ impl Project {
         stores.nats.remove(&login)?;
         match nats.owner() {
             Owner::Mesh => nats.remove_users(&stores.nats, &[login].into()).await.map(drop),
-            Owner::Other => nats.submit(&stores.nats).await,
+            Owner::Other => nats.send_accounts(&stores.nats).await,
         }
     }
 }

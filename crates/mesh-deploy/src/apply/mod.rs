@@ -36,7 +36,7 @@ use self::rollout::Follower;
 use crate::access::accounts::{self, IssuedFile, Stores, Synced};
 use crate::broker::activation::Activation;
 use crate::broker::amqp::{self, Amqp};
-use crate::broker::context::Role;
+use crate::broker::context::{Context, Role};
 use crate::broker::own::cluster;
 use crate::broker::streams::{reconcile, record_seat};
 use crate::broker::transition::Move;
@@ -367,7 +367,7 @@ impl BrokerUpdate<'_> {
         }
 
         // Until a broker has had the mesh's accounts, there is nothing that other commands could undo.
-        let is_unstarted = self.plan.old.is_none() && self.live.is_empty();
+        let is_unstarted = self.plan.old.is_none() && brokers.amqp().is_none();
         if self.applied.outcome == Outcome::NeedsReload && is_unstarted {
             return Ok(self.applied);
         }
@@ -398,13 +398,14 @@ impl BrokerUpdate<'_> {
         }
     }
 
-    fn record(&mut self, role: Role, synced: Synced) {
-        if self.live.is_empty() {
+    fn record(&mut self, broker: &Context, synced: Synced) {
+        // An unused target cannot vouch for RabbitMQ.
+        if self.live.is_empty() && !broker.is_unused() {
             self.applied.activation = synced.activation;
         } else {
             self.applied.activation.merge(synced.activation);
         }
-        if role != Role::Target {
+        if broker.role != Role::Target {
             self.applied.issued = synced.issued;
             self.applied.deactivated = synced.deactivated;
         }
@@ -488,7 +489,7 @@ impl BrokerUpdate<'_> {
         )?;
         update.add(self.stores.get(BrokerKind::Amqp)?, self.approvals).await?;
         let synced = accounts::sync(new, &mut self.stores).await?;
-        self.record(Role::Source, synced);
+        self.record(new.context(), synced);
         self.live.push(BrokerKind::Amqp);
         update.remove().await?;
 
@@ -535,14 +536,13 @@ impl BrokerUpdate<'_> {
         };
         let activation = synced.activation.clone();
         let removes_access = !synced.deactivated.is_empty() || self.may_narrow();
-        let role = nats.context().role;
-        self.record(role, synced);
+        self.record(nats.context(), synced);
         self.applied.unverified = nats.unverified().await?;
 
         let is_stopped = nats.owner() == Owner::Mesh && !self.plan.facts.is_nats_running;
         if is_stopped || activation == Activation::NoServer {
             // A stopped server does not matter while it is only the target of a future cutover.
-            if role == Role::Sole || self.plan.facts.is_cutover_active {
+            if nats.context().role == Role::Sole || self.plan.facts.is_cutover_active {
                 self.limit_to(Outcome::Saved);
             }
             return Ok(());

@@ -160,18 +160,18 @@ impl Plan {
 
     /// Adds what one broker finds.
     async fn review(&mut self, broker: &dyn Broker, stores: &mut Stores) -> Result<()> {
-        let old = self.old.as_ref().and_then(|old| old.brokers.get(broker.protocol()));
-        let store = stores.get(broker.protocol())?;
         // A mesh that has lost RabbitMQ needs a target for `finish --source-lost`.
-        let may_be_lost = broker.context().role == Role::Source && self.only_names_target();
-        let review = match broker.plan(old.map(Broker::context), store).await {
-            Err(error) if error.kind == ErrorKind::Unavailable && may_be_lost => {
-                self.notes.push(format!("RabbitMQ was not checked: {}", error.message));
-                self.updates_amqp = false;
-                return Ok(());
-            }
-            review => review?,
-        };
+        if broker.context().role == Role::Source
+            && self.only_names_target()
+            && let Err(error) = broker.confirm_current().await
+            && error.kind == ErrorKind::Unavailable
+        {
+            self.notes.push(format!("RabbitMQ was not checked: {}", error.message));
+            self.updates_amqp = false;
+            return Ok(());
+        }
+        let old = self.old.as_ref().and_then(|old| old.brokers.get(broker.protocol()));
+        let review = broker.plan(old.map(Broker::context), stores.get(broker.protocol())?).await?;
         for account in broker.accounts() {
             if review.changes.contains(&Change::TakeOver { user: account.login.to_string() }) {
                 self.changes.retain(|change| *change != create_user(&account));

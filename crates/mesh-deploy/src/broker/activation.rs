@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Activation {
-    /// The broker has confirmed the change.
+    /// Every broker for which anyone has credentials has confirmed the change.
     Live,
     /// No server runs in this state directory. One that starts here loads the change, but one that
     /// runs from another copy of it does not.

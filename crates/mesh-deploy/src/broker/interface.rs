@@ -19,6 +19,7 @@ use crate::project::BrokerKind;
 /// One broker of a mesh. No method has a default, so that a new rule cannot forget a kind.
 ///
 /// `store` is always this broker's secret store. The broker gets the users that are active in it.
+/// An [unused](Context::is_unused) target that the mesh has not started confirms every change.
 #[async_trait]
 pub(crate) trait Broker: Send + Sync {
     fn context(&self) -> &Context;
@@ -40,19 +41,24 @@ pub(crate) trait Broker: Send + Sync {
 
     /// Brings the accounts and the credential files in line with the mesh files, and waits until the
     /// broker confirms that.
-    async fn install(&self, store: &SecretStore, changed: &Changed) -> Result<Activation>;
+    async fn sync_accounts(&self, store: &SecretStore, changed: &Changed) -> Result<Activation>;
 
     /// Hands over the accounts, and waits until the broker confirms them. The users in `staged` get
     /// the secrets that a rotation has staged.
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation>;
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation>;
 
     /// Hands over the accounts with their active secrets, and does not wait for a reload.
-    async fn submit(&self, store: &SecretStore) -> Result<()>;
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()>;
 
-    /// Ends any use of the old secrets of `accounts`, whose new credentials have been written.
+    /// Takes the steps that remain once the new credentials of `accounts` have been written.
     async fn complete_rotation(&self, accounts: &[Account]) -> Result<Activation>;
 
-    /// Ends the access of users that are no longer active, including their open connections.
+    /// Ends the access of `users`, who are no longer active in `store`, and closes their connections.
+    /// A kind may do that by sending all accounts again.
     async fn remove_users(
         &self,
         store: &SecretStore,
@@ -84,9 +90,12 @@ pub(crate) enum Action<'a> {
     /// Any change from this state directory.
     Change,
     /// Giving a secret to each user that lacks one.
-    IssueMissing(&'a SecretStore),
-    /// Admitting these users again.
-    Admit(&'a [Account], &'a SecretStore),
+    IssueMissing,
+    /// Giving new secrets to the users of a node that has just been locked out. A refusal leaves it
+    /// so, and is therefore only for what would harm someone else.
+    Reissue(&'a [Account], &'a SecretStore),
+    /// Admitting these users again with their old secrets.
+    Restore(&'a [Account], &'a SecretStore),
     /// Giving these users new secrets.
     ReplaceSecrets(&'a [Account], &'a SecretStore),
     /// Adding the user of a node's enrolment token.

@@ -3,7 +3,7 @@
 //! | Kind | Run by | Receives the accounts through | Confirms them through |
 //! |---|---|---|---|
 //! | [`OwnServer`] | The mesh | A file that its supervisor reloads | The supervisor's report |
-//! | [`OwnCluster`](own::cluster::OwnCluster) | The mesh | Each member's admin endpoint | Each member's report |
+//! | [`OwnCluster`] | The mesh | Each member's admin endpoint | Each member's report |
 //! | [`Included`](adopted::include::Included) | Someone else | A file that the owner includes | A login to that file's revision |
 //! | [`Jwt`](adopted::jwt::Jwt) | Someone else | Claims that the owner issues | A login with each `.creds` file |
 //! | [`Amqp`] | Someone else | The management API | The exported definitions |

@@ -47,11 +47,11 @@ impl Nats {
         }
     }
 
-    /// Returns whether it runs with the mesh's accounts, so that a change can reach its streams.
+    /// Returns whether it runs with the mesh's accounts, so that a change can reach its streams. A
+    /// cluster that has streams counts as running, and a change fails later if it is not.
     pub(crate) async fn is_running(&self) -> Result<bool> {
         match self {
             Self::Server(server) => server.is_running(),
-            // The members may always be running.
             Self::Cluster(cluster) => Ok(cluster.context().has_streams()),
             Self::Included(Included(server)) | Self::Jwt(Jwt(server)) => server.is_running().await,
         }

@@ -1,8 +1,9 @@
 //! What new mesh files may do to the brokers.
 //!
-//! Stored events never move by themselves. So the NATS servers may be [replaced](Move) only while
-//! nothing on them is needed: before their first start, or while they are the target of a cutover that
-//! is not under way. A mesh leaves RabbitMQ only through a cutover, and never moves to it.
+//! Stored events never move by themselves. So the NATS servers may be [replaced](Move) only while they
+//! have no unhandled events: before their first start, while they are the target of a cutover that is
+//! not under way, or when a drained server grows into a cluster. Whatever else would stay behind needs
+//! an approval. A mesh leaves RabbitMQ only through a cutover, and never moves to it.
 
 use mesh_core::name::InstanceName;
 use mesh_manifest::{AdoptedServer, ClusterMember};
@@ -221,7 +222,7 @@ impl Transition<'_> {
         let strands_events = match self.servers(facts) {
             // A rollback has drained the target, so it can be given up.
             Move::NameTarget | Move::DropTarget => return Ok(()),
-            Move::Replace if old.role == Role::Source => return Ok(()),
+            Move::Replace if self.current().target().is_some() => return Ok(()),
             Move::Replace => true,
             // `growth::check` decides whether the bus is drained.
             Move::Grow if !changes_account => return Ok(()),

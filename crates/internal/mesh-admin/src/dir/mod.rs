@@ -350,20 +350,28 @@ impl BusDir {
         Ok(Removal { file: Some(Digest::compute(&text)), removed, reverted })
     }
 
-    /// Removes users from `running.conf` if no supervisor is running, and returns those it found.
+    /// Removes users from `running.conf` if no supervisor is running, and returns those it found. If
+    /// the file cannot do without them, as without the controller, it is deleted instead.
     ///
     /// Call it after writing the composed file, so that a supervisor that starts in the meantime
     /// loads a configuration without these users.
     ///
     /// # Errors
-    /// Fails, leaving the file unchanged, if it is not in the composer's format.
+    /// Fails if the file cannot be read or written.
     pub fn remove_from_fallback(
         &self,
         users: &BTreeSet<UserName>,
     ) -> Result<BTreeSet<UserName>, FileError> {
-        let (text, removed) = self.fallback_without(users)?;
+        let path = self.running_file();
+        let Some(bytes) = self.idle_fallback()?.filter(|_| !users.is_empty()) else {
+            return Ok(BTreeSet::new());
+        };
+        let Ok((text, removed)) = remove_users(&bytes, users) else {
+            fs::remove_file(&path).map_err(FileError::with_path(&path))?;
+            return Ok(BTreeSet::new());
+        };
         if !removed.is_empty() {
-            write_private(&self.running_file(), text.as_bytes())?;
+            write_private(&path, text.as_bytes())?;
         }
         Ok(removed)
     }
@@ -373,26 +381,16 @@ impl BusDir {
     ///
     /// # Errors
     /// The errors of those methods.
-    pub fn check_writable(&self, users: &BTreeSet<UserName>) -> Result<(), FileError> {
+    pub fn check_writable(&self) -> Result<(), FileError> {
         if self.0.exists() {
             atomic_write::check_writable(&self.0).map_err(FileError::with_path(&self.0))?;
         }
-        self.fallback_without(users).map(drop)
+        self.idle_fallback().map(drop)
     }
 
-    fn fallback_without(
-        &self,
-        users: &BTreeSet<UserName>,
-    ) -> Result<(String, BTreeSet<UserName>), FileError> {
-        let path = self.running_file();
-        // A running supervisor replaces the file itself at the next reload.
-        if !users.is_empty()
-            && !self.is_supervised()?
-            && let Some(bytes) = read_file(&path)?
-        {
-            return remove_users(&bytes, users).map_err(|reason| FileError::invalid(&path, reason));
-        }
-        Ok(Default::default())
+    /// Reads `running.conf`, unless a supervisor is running and replaces it at the next reload.
+    fn idle_fallback(&self) -> Result<Option<Vec<u8>>, FileError> {
+        if self.is_supervised()? { Ok(None) } else { read_file(&self.running_file()) }
     }
 
     pub(crate) fn remove_stale_files(&self) {

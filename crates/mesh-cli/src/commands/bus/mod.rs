@@ -130,7 +130,8 @@ impl fmt::Display for Rotation {
             writeln!(f, "updated {}", Printable(&file.to_string_lossy()))?;
         }
         for user in &self.0.not_updated {
-            let hint = "set `fingerprint` in its credential to this list, or issue a new one";
+            let hint =
+                "set `fingerprint` in its credential to this list, or use `mesh credential rotate`";
             writeln!(f, "{WARNING}not updated{WARNING:#} {user}: {hint}")?;
         }
         writeln!(f, "{HINT}note{HINT:#}: {}", self.0.message)

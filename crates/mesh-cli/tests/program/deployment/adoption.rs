@@ -214,6 +214,18 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_replaced_node_gets_its_secrets_although_the_preflight_would_fail() {
+    let shared = SharedServer::start().await;
+    shared.follow(&[INSTALL]).await;
+    let _up = shared.project.up_without_host();
+    let monitor = shared.server.monitoring_url().replace("http://", "");
+    shared.project.edit(".mesh/applied.json", &monitor, "127.0.0.1:1");
+    shared.follow(&["node token n1 --replace"]).await;
+    shared.project.connect(MAIL_FILE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
     let shared = SharedServer::start().await;

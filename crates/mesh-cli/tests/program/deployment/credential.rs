@@ -358,6 +358,10 @@ fn invalidated_secrets_are_removed_from_the_fallback_configuration() {
     project.edit("mesh.toml", ADA, "");
     project.ok(&[APPLY]);
     assert_removed("person.ada");
+
+    // The account of the streams cannot be left without a user.
+    project.unconfirmed(&[ROTATE, "controller"]);
+    assert!(!project.path(".mesh/bus/running.conf").exists());
 }
 
 #[test]

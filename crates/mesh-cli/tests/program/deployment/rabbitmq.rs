@@ -124,7 +124,12 @@ async fn full_tier_credentials_change_on_rabbitmq_and_on_a_target_that_is_named_
     project.ok(&[ISSUE, "rotate --plain"]);
     project.ok(&[REVOKE, "rotate.mail"]);
 
-    project.edit("mesh.toml", "[bus]", "[bus]\nlisten = '127.0.0.1:1'");
+    // Naming a target skips the checks of RabbitMQ only if its management API does not answer.
+    let server = "listen = '127.0.0.1:1'";
+    project.edit("mesh.toml", "[bus]", &format!("[bus]\n{server}"));
+    let controller = project.edit(".mesh/credentials/substrate.json", "@", "wrong@");
+    project.fails(&[APPLY]);
+    project.write(".mesh/credentials/substrate.json", controller);
     project.ok(&[APPLY]);
     let on_target = |login: &str| project.config().contains(&format!("user: \"{login}\""));
     assert!(on_target("person.rotate") && !on_target("mail.rotate"));
@@ -132,6 +137,16 @@ async fn full_tier_credentials_change_on_rabbitmq_and_on_a_target_that_is_named_
     assert!(mesh.admits(file).await && on_target("mail.rotate"));
     project.ok(&[REVOKE, "person.rotate"]);
     assert!(!on_target("person.rotate"));
+
+    // Like the stopped server, a cluster that has never been started need not confirm anything.
+    let members = [1, 2, 3].map(|n| {
+        format!("{{ name = 'm{n}', client = '127.0.0.1:{n}', route = '127.0.0.1:{n}0', monitor = '127.0.0.1:{n}5' }}")
+    });
+    project.edit("mesh.toml", server, &format!("servers = [{}]", members.join(", ")));
+    project.ok(&[APPLY]);
+    for command in [REVOKE, ROTATE] {
+        assert_contains!(project.ok(&[command, "mail --timeout 1s"]), "the change is live");
+    }
 
     // A pin that does not match the broker never reaches a credential.
     let other_pin = project.certificate.fingerprint();

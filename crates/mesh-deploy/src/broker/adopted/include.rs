@@ -96,13 +96,15 @@ impl Broker for Included {
 
     async fn prepare(&self, action: Action<'_>) -> Result<()> {
         match action {
-            Action::Admit(_, store) | Action::ReplaceSecrets(_, store) => {
+            Action::Restore(_, store) | Action::ReplaceSecrets(_, store) => {
                 self.plan(None, store).await.map(drop)
             }
             Action::RunHost => self.0.check_hosts().await,
-            Action::Change | Action::IssueMissing(_) | Action::IssueToken(_) | Action::Export => {
-                Ok(())
-            }
+            Action::Change
+            | Action::IssueMissing
+            | Action::Reissue(..)
+            | Action::IssueToken(_)
+            | Action::Export => Ok(()),
         }
     }
 
@@ -125,9 +127,9 @@ impl Broker for Included {
     }
 
     /// Clients must trust a renewed certificate before the owner's reload activates it.
-    async fn install(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
+    async fn sync_accounts(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
         issued::refresh(self.context(), &self.endpoint()?)?;
-        let activation = self.publish(store, &[]).await?;
+        let activation = self.send_and_confirm(store, &[]).await?;
         if let Progress::Waiting(_) = self.import_progress().await? {
             // Only another reload activates the imports of an account that a reload has created.
             let config = Config::new(self.context(), store, &[])?;
@@ -138,14 +140,18 @@ impl Broker for Included {
         Ok(activation)
     }
 
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation> {
         let can_roll_back = !staged.is_empty() && !self.is_unreserved()?;
         let old = can_roll_back.then(|| self.export(store)).transpose()?;
         let config = Config::new(self.context(), store, staged)?;
         self.0.or_roll_back(old, self.write_and_wait(&config, store)).await
     }
 
-    async fn submit(&self, store: &SecretStore) -> Result<()> {
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
         self.write(&Config::new(self.context(), store, &[])?, store)
     }
 
@@ -159,7 +165,7 @@ impl Broker for Included {
         store: &SecretStore,
         _: &BTreeSet<UserName>,
     ) -> Result<Activation> {
-        self.publish(store, &[]).await
+        self.send_and_confirm(store, &[]).await
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {

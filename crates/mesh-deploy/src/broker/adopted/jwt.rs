@@ -53,13 +53,13 @@ impl Broker for Jwt {
 
     async fn prepare(&self, action: Action<'_>) -> Result<()> {
         match action {
-            Action::Admit(_, store) | Action::ReplaceSecrets(_, store) => {
+            Action::Restore(_, store) | Action::ReplaceSecrets(_, store) => {
                 self.plan(None, store).await.map(drop)
             }
             // Each token is a new user, which only the owner can issue.
             Action::IssueToken(node) => Err(no_tokens("JWT accounts", node)),
             Action::RunHost => self.0.check_hosts().await,
-            Action::Change | Action::IssueMissing(_) | Action::Export => Ok(()),
+            Action::Change | Action::IssueMissing | Action::Reissue(..) | Action::Export => Ok(()),
         }
     }
 
@@ -73,9 +73,9 @@ impl Broker for Jwt {
     }
 
     /// Clients must trust a renewed certificate before the owner's reload activates it.
-    async fn install(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
+    async fn sync_accounts(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
         issued::refresh(self.context(), &self.endpoint()?)?;
-        let activation = self.publish(store, &[]).await?;
+        let activation = self.send_and_confirm(store, &[]).await?;
         self.require_creds(store, &changed.deactivated)?;
         if let Progress::Waiting(_) = self.import_progress().await? {
             self.0.wait_for_owner(|| self.import_progress()).await?;
@@ -83,7 +83,11 @@ impl Broker for Jwt {
         Ok(activation)
     }
 
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation> {
         let old = (!staged.is_empty()).then(|| self.export(store)).transpose()?;
         let publication = async {
             self.0.save(&self.render(store, staged)?)?;
@@ -93,7 +97,7 @@ impl Broker for Jwt {
         self.0.or_roll_back(old, publication).await
     }
 
-    async fn submit(&self, store: &SecretStore) -> Result<()> {
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
         self.0.save(&self.export(store)?)
     }
 
@@ -107,7 +111,7 @@ impl Broker for Jwt {
         store: &SecretStore,
         users: &BTreeSet<UserName>,
     ) -> Result<Activation> {
-        let published = self.publish(store, &[]).await;
+        let published = self.send_and_confirm(store, &[]).await;
         self.require_creds(store, users).and(published)
     }
 

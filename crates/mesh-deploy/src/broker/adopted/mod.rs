@@ -5,7 +5,7 @@
 //!
 //! | Module | Accounts | The file has | It is live once |
 //! |---|---|---|---|
-//! | [`include`] | In the server's configuration | Entries to include | Each member has the file's revision |
+//! | [`mod@include`] | In the server's configuration | Entries to include | Each member has the file's revision |
 //! | [`jwt`] | JWTs | Claims to issue | Each `.creds` file has those claims, and logs in |
 //!
 //! In both cases, [`probe`] then checks that messages pass between the accounts. [`preflight`] runs
@@ -168,7 +168,7 @@ impl Adopted {
                 let message = format!(
                     "the change is not live, and any access that it removes may remain: {step}"
                 );
-                let hint = "do that while this command waits; --timeout sets for how long";
+                let hint = "repeat this command, and resolve that while it waits; --timeout sets for how long";
                 return Err(Error::new(ErrorKind::NeedsReload, message, hint));
             }
             if step != requested {

@@ -64,14 +64,16 @@ impl Broker for Amqp {
 
     async fn prepare(&self, action: Action<'_>) -> Result<()> {
         match action {
-            Action::Admit(accounts, store) => self.management()?.check_names(accounts, store).await,
+            Action::Reissue(accounts, store) | Action::Restore(accounts, store) => {
+                self.management()?.check_names(accounts, store).await
+            }
             Action::ReplaceSecrets(accounts, store) => {
                 let management = self.management()?;
                 management.check_names(accounts, store).await?;
                 management.check_exclusive(accounts).await
             }
             Action::IssueToken(node) => Err(no_tokens("RabbitMQ", node)),
-            Action::Change | Action::IssueMissing(_) | Action::RunHost | Action::Export => Ok(()),
+            Action::Change | Action::IssueMissing | Action::RunHost | Action::Export => Ok(()),
         }
     }
 
@@ -83,18 +85,22 @@ impl Broker for Amqp {
         plan::compare(old.cloned().and_then(Self::new).as_ref(), self, store).await
     }
 
-    async fn install(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
+    async fn sync_accounts(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
         issued::refresh(&self.context, &self.endpoint()?)?;
-        self.publish(store, &[]).await
+        self.send_and_confirm(store, &[]).await
     }
 
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation> {
         let config = Config::new(&self.context, store, staged)?;
         self.management()?.publish(&config, store).await
     }
 
-    async fn submit(&self, store: &SecretStore) -> Result<()> {
-        self.publish(store, &[]).await.map(drop)
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
+        self.send_and_confirm(store, &[]).await.map(drop)
     }
 
     /// RabbitMQ keeps the connections of an old password open.

@@ -11,7 +11,7 @@ use crate::broker::issued;
 use crate::change::{Approval, Change};
 use crate::error::{Error, Result};
 
-/// The steps before and after the accounts are installed: first what the files [add](Self::add), and
+/// The steps before and after the accounts are updated: first what the files [add](Self::add), and
 /// then what they [remove](Self::remove).
 pub(crate) struct Update<'a> {
     old: Option<&'a Amqp>,

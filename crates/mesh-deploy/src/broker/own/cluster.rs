@@ -52,7 +52,7 @@ impl Broker for OwnCluster {
     async fn confirm_current(&self) -> Result<()> {
         let Some(cluster) = recorded(&self.0.project)? else { return Ok(()) };
         let mut members = cluster.status().await;
-        refuse_if_outdated(&members)?;
+        check_histories(&members)?;
         members.retain(|member| member.state == MemberState::Unreachable);
         Activation::Unconfirmed(members).require_quorum().map(drop)
     }
@@ -62,9 +62,10 @@ impl Broker for OwnCluster {
             // Once the members have had this state, they show its history instead.
             Action::Change if self.0.has_streams() || self.0.project.is_restored() => Ok(()),
             Action::Change => own::refuse_other_server(&self.0, |server| server.is_pinned).await,
-            Action::IssueMissing(store)
-            | Action::Admit(_, store)
-            | Action::ReplaceSecrets(_, store) => own::prepare_dir(&self.0, store),
+            Action::IssueMissing
+            | Action::Reissue(..)
+            | Action::Restore(..)
+            | Action::ReplaceSecrets(..) => own::prepare_dir(&self.0),
             Action::Export => own::check_export(&self.0),
             Action::IssueToken(_) | Action::RunHost => Ok(()),
         }
@@ -75,8 +76,8 @@ impl Broker for OwnCluster {
     }
 
     /// The credentials get new addresses only once the members have accepted them.
-    async fn install(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
-        let activation = self.publish(store, &changed.issued).await?;
+    async fn sync_accounts(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
+        let activation = self.send_and_confirm(store, &changed.issued).await?;
         if !activation.needs_restart() {
             issued::refresh(&self.0, &self.endpoint()?)?;
         }
@@ -84,12 +85,16 @@ impl Broker for OwnCluster {
     }
 
     /// The caller decides how many confirmations it needs.
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation> {
         own::write(&self.0, store, staged)?;
         self.sync_if_started().await
     }
 
-    async fn submit(&self, store: &SecretStore) -> Result<()> {
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
         own::write(&self.0, store, &[]).map(drop)
     }
 
@@ -105,7 +110,9 @@ impl Broker for OwnCluster {
         _: &SecretStore,
         users: &BTreeSet<UserName>,
     ) -> Result<Activation> {
-        Ok(self.unless_unstarted(own::remove_users(&self.0.project, users).await?))
+        let activation = own::remove_users(&self.0.project, users).await?;
+        // Where someone has credentials, the operator must learn which members may still admit them.
+        Ok(if self.0.is_unused() { self.unless_unstarted(activation) } else { activation })
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {
@@ -153,7 +160,7 @@ impl OwnCluster {
         Ok(self.unless_unstarted(self.sync().await?))
     }
 
-    /// Treats a cluster that has never been started like a single server that is stopped.
+    /// Treats a cluster like a stopped server if no member answers, and it is not known to have streams.
     fn unless_unstarted(&self, activation: Activation) -> Activation {
         let unreachable =
             activation.unconfirmed().iter().filter(|it| it.state == MemberState::Unreachable);
@@ -171,7 +178,7 @@ pub(super) fn recorded(project: &Project) -> Result<Option<Cluster>> {
 /// Sends the members their files, and waits for up to `timeout` until they have loaded them.
 pub(super) async fn sync(cluster: &Cluster, timeout: Duration) -> Result<Activation> {
     let mut members = cluster.sync(timeout).await;
-    refuse_if_outdated(&members)?;
+    check_histories(&members)?;
     members.retain(|member| !member.is_confirmed());
     Ok(if members.is_empty() { Activation::Live } else { Activation::Unconfirmed(members) })
 }
@@ -183,8 +190,8 @@ pub(crate) fn record_change(project: &Project) -> Result<()> {
     Ok(cluster.record_change()?)
 }
 
-fn refuse_if_outdated(members: &[MemberStatus]) -> Result<()> {
-    refuse_if_superseded(members)?;
+fn check_histories(members: &[MemberStatus]) -> Result<()> {
+    check_terms(members)?;
     match members.iter().find(|member| member.state == MemberState::Diverged) {
         Some(it) => Err(outdated(format!("member {} has a change that this one lacks", it.name))),
         None => Ok(()),
@@ -193,7 +200,7 @@ fn refuse_if_outdated(members: &[MemberStatus]) -> Result<()> {
 
 /// A running controller stops only for this. If it also stopped for being outdated, a command in a
 /// colleague's copy would stop `mesh up` and its modules.
-fn refuse_if_superseded(members: &[MemberStatus]) -> Result<()> {
+fn check_terms(members: &[MemberStatus]) -> Result<()> {
     match members.iter().find(|member| member.state == MemberState::Superseded) {
         Some(member) => {
             let message = format!("this controller has been superseded: {member}");
@@ -211,7 +218,7 @@ pub(crate) async fn check_members(project: &Project, new: &[ClusterMember]) -> R
         return Ok(());
     }
     let statuses = cluster.status().await;
-    refuse_if_outdated(&statuses)?;
+    check_histories(&statuses)?;
     for (member, status) in cluster.members().iter().zip(statuses) {
         // It would stay in the cluster, but no revocation would reach it.
         if status.state != MemberState::Unreachable && !new.contains(member) {
@@ -271,7 +278,7 @@ pub(crate) async fn wait_for_acceptance(cluster: &Cluster) -> Result<()> {
 /// Synchronises the members once, and logs those that differ from the `previous` result.
 async fn sync_and_log(cluster: &Cluster, previous: &mut Vec<MemberStatus>) -> Result<()> {
     let members = cluster.sync(SYNC_TIMEOUT).await;
-    refuse_if_superseded(&members)?;
+    check_terms(&members)?;
     for (index, member) in members.iter().enumerate() {
         match previous.get(index) {
             Some(old) if (old.state, &old.warning) == (member.state, &member.warning) => {}
@@ -303,7 +310,7 @@ pub(crate) async fn until_superseded(project: &Project) -> Error {
     loop {
         sleep(SYNC_INTERVAL * 2).await;
         if let Ok(Some(cluster)) = recorded(project)
-            && let Err(error) = refuse_if_superseded(&cluster.status().await)
+            && let Err(error) = check_terms(&cluster.status().await)
         {
             return error;
         }

@@ -78,7 +78,7 @@ fn plan(context: &Context) -> Review {
 }
 
 /// Creates the certificate if there is none, and checks that a configuration can be written.
-fn prepare_dir(context: &Context, store: &SecretStore) -> Result<()> {
+fn prepare_dir(context: &Context) -> Result<()> {
     let dir = context.project.bus_dir();
     let certificate = &context.bus().tls;
     tls::generate(&dir, certificate, Overwrite::Never)?;
@@ -91,8 +91,7 @@ fn prepare_dir(context: &Context, store: &SecretStore) -> Result<()> {
     {
         return Err(tls::not_pinned().at(dir.path()));
     }
-    let users = store.users().filter(|user| store.node(user).is_some());
-    Ok(dir.check_writable(&users.cloned().collect())?)
+    Ok(dir.check_writable()?)
 }
 
 /// Writes the configuration, and returns its digest. The users in `changed` have a new secret, or one

@@ -53,9 +53,10 @@ impl Broker for OwnServer {
                 let is_exported = |it: &Unsupervised| it.is_pinned && own::may_be_exported(&self.0);
                 own::refuse_other_server(&self.0, is_exported).await
             }
-            Action::IssueMissing(store)
-            | Action::Admit(_, store)
-            | Action::ReplaceSecrets(_, store) => own::prepare_dir(&self.0, store),
+            Action::IssueMissing
+            | Action::Reissue(..)
+            | Action::Restore(..)
+            | Action::ReplaceSecrets(..) => own::prepare_dir(&self.0),
             Action::Export => own::check_export(&self.0),
             Action::IssueToken(_) | Action::RunHost => Ok(()),
         }
@@ -66,18 +67,22 @@ impl Broker for OwnServer {
     }
 
     /// The credentials get a new address only once the server has accepted it.
-    async fn install(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
-        let activation = self.publish(store, &changed.issued).await?;
+    async fn sync_accounts(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
+        let activation = self.send_and_confirm(store, &changed.issued).await?;
         issued::refresh(&self.0, &self.endpoint()?)?;
         Ok(activation)
     }
 
-    async fn publish(&self, store: &SecretStore, staged: &[UserName]) -> Result<Activation> {
+    async fn send_and_confirm(
+        &self,
+        store: &SecretStore,
+        staged: &[UserName],
+    ) -> Result<Activation> {
         let file = own::write(&self.0, store, staged)?;
         Ok(own::unless_unused(&self.0, wait_for_reload(&self.0.project, file).await?))
     }
 
-    async fn submit(&self, store: &SecretStore) -> Result<()> {
+    async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
         own::write(&self.0, store, &[]).map(drop)
     }
 
