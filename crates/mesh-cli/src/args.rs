@@ -8,7 +8,7 @@ use clap::Args;
 use mesh_admin::secrets::{CryptoError, Recipient};
 use mesh_control::host::HostDir;
 use mesh_core::time::parse_duration;
-use mesh_deploy::{BrokerKind, MeshFiles, Project, find_mesh_file};
+use mesh_deploy::{BrokerKind, Event, MeshFiles, Project, find_mesh_file};
 
 use crate::shell::{Failure, Shell, secret_file};
 use crate::view::progress;
@@ -40,7 +40,17 @@ impl MeshArgs {
 
     /// Opens the project, whose progress is printed.
     pub(crate) fn project(&self, shell: &Shell) -> Result<Project, Failure> {
-        let project = open_project(self.path()?)?.with_observer(progress::printer(shell.options()));
+        let print = progress::printer(shell.options());
+        let project = open_project(self.path()?)?;
+        let beside = project.mesh_file().with_file_name(".mesh");
+        if beside.canonicalize().is_ok_and(|it| project.state_dir().canonicalize().ok() != Some(it))
+        {
+            print(Event::Note(format!(
+                "using {STATE_DIR_VARIABLE} instead of {}",
+                beside.display()
+            )));
+        }
+        let project = project.with_observer(print);
         project.remove_group_access()?;
         for broker in [BrokerKind::Amqp, BrokerKind::Nats] {
             secret_file::warn_if_exposed(&project.controller_credential(broker));

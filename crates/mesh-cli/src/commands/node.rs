@@ -8,7 +8,7 @@ use mesh_admin::cluster::MemberStatus;
 use mesh_control::messages::NodeKeysError;
 use mesh_core::name::NodeName;
 use mesh_core::time::parse_duration;
-use mesh_deploy::{Admission, IfEnrolled};
+use mesh_deploy::{Activation, Admission, IfEnrolled};
 use serde::Serialize;
 
 use crate::args::{HostDirArgs, MeshArgs, TimeoutArgs};
@@ -105,6 +105,10 @@ pub(crate) fn run(args: &NodeArgs, shell: &mut Shell) -> Result<Exit, Failure> {
         NodeCommand::List => {
             shell.print(&Nodes(&block_on(project?.controller().status())?)).map(|()| Exit::Success)
         }
+        NodeCommand::Keygen(_) if args.mesh.is_given() => Err(Failure::new(
+            "the keys belong to a host's directory, which --mesh does not select",
+            "pass --host-dir instead",
+        )),
         NodeCommand::Keygen(dir) => {
             shell.print(&Value { value: &dir.open()?.keys().to_string() }).map(|()| Exit::Success)
         }
@@ -119,6 +123,9 @@ fn print_admission(admission: &Admission, shell: &mut Shell) -> Result<Exit, Fai
             "the token is valid, but the node's old secrets may work on member {name} until it \
              confirms the change; see `mesh status`"
         ));
+    }
+    if let Activation::Unverified(parts) = &admission.lockout {
+        parts.iter().for_each(|part| shell.print_note(&format!("the token is valid, but {part}")));
     }
     Ok(removal_exit(&admission.lockout))
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 use std::{env, process};
 
-use mesh_core::credential::redact_url;
+use mesh_core::credential::{EnrolmentToken, redact_url};
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
 use mesh_transport_util::SystemClock;
@@ -67,7 +67,7 @@ impl AuditLog {
     }
 }
 
-/// Removes keys, and the logins and queries of URLs.
+/// Removes keys, tokens, and the logins and queries of URLs.
 fn redact(arguments: impl Iterator<Item = String>) -> Vec<String> {
     let mut is_key = false;
     let redact_one = |argument: String| {
@@ -75,6 +75,7 @@ fn redact(arguments: impl Iterator<Item = String>) -> Vec<String> {
         match argument.split_once('=') {
             Some((option, _)) if KEY_OPTIONS.contains(&option) => format!("{option}=***"),
             _ if follows_option || argument.contains("AGE-SECRET-KEY-") => "***".to_owned(),
+            _ if EnrolmentToken::parse(&argument).is_ok() => "***".to_owned(),
             _ if argument.contains("://") => redact_url(&argument),
             _ => argument,
         }

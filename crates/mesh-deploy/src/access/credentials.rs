@@ -173,7 +173,14 @@ impl Project {
             None | Some(Nats::Server(_) | Nats::Cluster(_) | Nats::Included(_)) => {
                 // The target comes first, so that its old secret is gone once the visible one has changed.
                 for broker in deployment.brokers.iter().rev() {
-                    session.replace(broker, &names, recipients, Existing::Replace).await?;
+                    let result =
+                        session.replace(broker, &names, recipients, Existing::Replace).await;
+                    if result.is_err() && !session.report.users.is_empty() {
+                        self.note(
+                            "NATS has the new secrets, but RabbitMQ may still have the old ones",
+                        );
+                    }
+                    result?;
                 }
             }
             Some(Nats::Jwt(_)) => session.rotate_beside_jwts(&names, &active, recipients).await?,

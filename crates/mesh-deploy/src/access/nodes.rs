@@ -162,9 +162,11 @@ impl Project {
         }
         self.check_enrolment(node, if_enrolled).await?;
         // In this order, the controller never seals a new secret to the old machine's keys.
-        self.revoke_node(node).await?;
+        let revoked = self.revoke_node(node).await?.activation;
         self.controller().remove_node(node.clone(), GrantDisposal::Keep).await?;
-        self.reissue_node(node).await
+        let reissued = self.reissue_node(node).await?;
+        // A server that confirms the new secrets has dropped the old ones, but an old JWT stays valid.
+        Ok(if let Activation::Unverified(_) = revoked { revoked } else { reissued })
     }
 
     /// Revokes the node's users so that they cannot be restored, and removes its tokens.

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::BoxFuture;
 use mesh_admin::genesis::{DriftReport, DriftStatus, Pending};
-use mesh_admin::secrets::{Overwrite, write_private};
+use mesh_admin::secrets::{Overwrite, State, write_private};
 use mesh_core::name::ModuleName;
 use mesh_policy::perm::Diff;
 use serde::Serialize;
@@ -452,9 +452,11 @@ impl BrokerUpdate<'_> {
 
     /// Deletes the secrets for a former target, which a rotation would no longer reach.
     fn forget_target(&mut self, old: &Deployment) -> Result<()> {
-        for account in old.accounts() {
-            if account.file.starts_with(old.project.target_credentials_dir()) {
-                remove(&account.file)?;
+        for account in old.brokers.target().iter().flat_map(|target| target.accounts()) {
+            remove(&account.encrypted_file())?;
+            remove(&account.file)?;
+            // Nothing else records the revocation of a user that exists only on NATS.
+            if self.stores.nats.state(account.login.as_str()) != Some(State::Revoked) {
                 self.stores.nats.remove(&account.login)?;
             }
         }

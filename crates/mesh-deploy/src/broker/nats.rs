@@ -85,6 +85,17 @@ impl Nats {
         }
     }
 
+    /// Tells the operator what remains when the mesh stops using these servers.
+    pub(super) fn leaving_note(&self) -> Option<String> {
+        match self {
+            // `apply` requires these to be stopped.
+            Self::Server(_) | Self::Cluster(_) => None,
+            Self::Included(Included(server)) | Self::Jwt(Jwt(server)) => {
+                Some(server.leaving_note())
+            }
+        }
+    }
+
     /// Returns the directory of the clients in the modules' account.
     pub(crate) fn clients(&self) -> Result<Arc<dyn ClientDirectory>> {
         Ok(match self {

@@ -146,9 +146,11 @@ impl Transition<'_> {
 
     /// Describes the parts of the files that have a surprising effect on these brokers, or none.
     pub(crate) fn warnings(self) -> Vec<String> {
-        let Brokers::Amqp { source, target } = self.new else { return Vec::new() };
+        let old = self.current().nats();
+        let left = old.filter(|_| Move::between(old, self.new.nats()).changes_servers());
+        let mut warnings = Vec::from_iter(left.and_then(Nats::leaving_note));
+        let Brokers::Amqp { source, target } = self.new else { return warnings };
         let files = &source.context().files;
-        let mut warnings = Vec::new();
         if files.has_realms() && target.is_none() {
             let warning = "`realms` has no effect until the mesh has a NATS bus; on RabbitMQ, create \
                 the gateways' users yourself";

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-use mesh_core::credential::Secret;
+use mesh_core::credential::{EnrolmentToken, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::subject::Filter;
 use mesh_manifest::{
@@ -174,6 +174,11 @@ impl MeshFiles {
     }
 
     fn unknown_user(&self, name: &str) -> Error {
+        if let Ok(token) = EnrolmentToken::parse(name) {
+            let hint =
+                format!("`mesh credential revoke --node {}` also revokes its tokens", token.node());
+            return Error::invalid("expected a user, but found an enrolment token", hint);
+        }
         let module = name.rsplit('.').next();
         if let Some(invalid) =
             self.invalid_manifests().iter().find(|it| it.module.as_deref() == module)

@@ -287,3 +287,24 @@ async fn full_tier_commands_claim_only_what_a_client_finds() {
         Box::pin(check(kind)).await;
     }
 }
+
+/// The node is already locked out when these checks turn out to be impossible.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_node_is_replaced_without_the_monitoring_port_or_a_creds_file() {
+    for (kind, code, note) in [(Kind::Adopted, 0, ""), (Kind::Jwt, 1, "cannot check that n1.mail")]
+    {
+        let mut mesh = Mesh::start(kind).await;
+        let project = mesh.project();
+        if let Broker::Adopted(shared) = &mesh.broker {
+            let monitor = shared.server.monitoring_url().replace("http://", "");
+            project.edit(".mesh/applied.json", &monitor, "127.0.0.1:1");
+        } else {
+            fs::remove_file(project.path("jwts/n1.mail.creds")).unwrap();
+        }
+        let keys = project.ok(&["node keygen"]);
+        let (found, output) = mesh.run(&format!("node add n1 --replace --keys {keys}")).await;
+        assert!(found == code && output.contains(note), "{kind:?}: {output}");
+        assert!(mesh.admits(&mesh.file("n1.mail")).await, "{kind:?}");
+    }
+}

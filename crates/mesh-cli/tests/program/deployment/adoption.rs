@@ -214,18 +214,6 @@ async fn credential_changes_succeed_only_after_the_owners_reload() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier"]
-async fn full_tier_replaced_node_gets_its_secrets_although_the_preflight_would_fail() {
-    let shared = SharedServer::start().await;
-    shared.follow(&[INSTALL]).await;
-    let _up = shared.project.up_without_host();
-    let monitor = shared.server.monitoring_url().replace("http://", "");
-    shared.project.edit(".mesh/applied.json", &monitor, "127.0.0.1:1");
-    shared.follow(&["node token n1 --replace"]).await;
-    shared.project.connect(MAIL_FILE).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
 async fn realm_added_after_adoption_gets_an_account_unless_the_name_is_taken() {
     let shared = SharedServer::start().await;
@@ -362,6 +350,16 @@ async fn full_tier_adopted_target_stays_idle_until_a_cutover_that_needs_no_contr
     let early = project.connect(".mesh/cutover/credentials/adopt.mail.json").await.unwrap();
     assert_contains!(project.run(1, &["status"]), "mail", "is connected");
     early.transport().close(TIMEOUT).await;
+
+    // No rotation reaches a target that was given up, so it gets new secrets when it is named again.
+    project.write("leaked.json", project.read(".mesh/credentials/controller.json"));
+    let with_target = project.read("mesh.toml");
+    project.write("mesh.toml", with_target.split_once("[bus.adopted]").unwrap().0);
+    assert_contains!(project.ok(&[APPLY]), "keeps the mesh's accounts");
+    project.write("mesh.toml", with_target);
+    shared.follow(&[INSTALL]).await;
+    project.assert_denied("leaked.json").await;
+
     project.ok(&["cutover arm --restart-only mail"]);
     // Only the target's list of clients shows that such a module has been restarted.
     assert_contains!(project.run(1, &["cutover switch --timeout 5s"]), "adopt.mail is stopped");
@@ -771,7 +769,8 @@ async fn jwt_accounts_are_exported_and_verified_once_the_owner_has_issued_them()
     jwts.push(&export).await;
     jwts.project.ok(&[REVOKE, "mail", WITHOUT_WAITING]);
     fs::remove_file(jwts.project.path("jwts/n1.mail.creds")).unwrap();
-    assert_contains!(jwts.project.fails(&[REVOKE, "mail"]), "cannot check that n1.mail has lost");
+    assert_contains!(jwts.project.run(1, &[REVOKE, "mail"]), "cannot check that n1.mail has lost");
+    assert_contains!(jwts.project.run(1, &["status"]), "not checked: the revocation of n1.mail");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -472,3 +472,12 @@ fn audit_log_has_each_change_survives_a_restore_and_reaches_a_new_machine() {
     other.ok(&["controller restore", project.path("backup").to_str().unwrap()]);
     assert_eq!(read(&other)[..2], expected[..2]);
 }
+
+#[test]
+fn options_that_seem_to_select_another_mesh_are_pointed_out() {
+    let project = Project::composed("");
+    let mut list = project.command(&["credential list --mesh ."]);
+    let output = list.env("MESH_DIR", "other").output().unwrap();
+    assert_contains!(text(&output.stderr), "using MESH_DIR instead of ./.mesh");
+    assert_contains!(project.fails(&["node keygen --mesh ."]), "--host-dir");
+}

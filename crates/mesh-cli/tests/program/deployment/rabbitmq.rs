@@ -140,7 +140,8 @@ async fn full_tier_credentials_change_on_rabbitmq_and_on_a_target_that_is_named_
 
     // Like the stopped server, a cluster that has never been started need not confirm anything.
     let members = [1, 2, 3].map(|n| {
-        format!("{{ name = 'm{n}', client = '127.0.0.1:{n}', route = '127.0.0.1:{n}0', monitor = '127.0.0.1:{n}5' }}")
+        let at = format!("127.0.0.1:{n}");
+        format!("{{ name = 'm{n}', client = '{at}', route = '{at}0', monitor = '{at}5' }}")
     });
     project.edit("mesh.toml", server, &format!("servers = [{}]", members.join(", ")));
     project.ok(&[APPLY]);
@@ -219,7 +220,26 @@ async fn status_reports_access_that_differs_from_the_mesh() {
         .await
         .unwrap();
     assert_contains!(project.run(1, &["status"]), "access.mail still has access", "host.access");
+    // An open channel would keep the permissions that it has used.
+    let _host =
+        mesh_sdk::connect_without_store(project.path("creds/host.access.json")).await.unwrap();
+    let connections = async || {
+        mesh.host.management().get(&["connections", "username", "host.access"]).await.unwrap()
+    };
+    let pause = Duration::from_millis(100);
+    poll_every(pause, async || connections().await != json!([])).await;
+    let first = connections().await[0]["name"].to_string();
     assert_contains!(project.ok(&[APPLY]), "reset the permissions of host.access");
+    poll_every(pause, async || !connections().await.to_string().contains(&first)).await;
+    project.ok(&["status"]);
+
+    // The broker's own backup brings back a password that was rotated.
+    let user = ["users", "host.access"];
+    let backup = mesh.host.management().get(&user).await.unwrap();
+    project.ok(&[ROTATE, "host.access"]);
+    mesh.host.management().put(&user, &backup).await.unwrap();
+    assert_contains!(project.run(1, &["status"]), "another password for host.access");
+    project.ok(&[ROTATE, "host.access"]);
     project.ok(&["status"]);
 }
 

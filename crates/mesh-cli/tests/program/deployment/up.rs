@@ -541,7 +541,11 @@ async fn full_tier_client_publishes_and_reconnects_throughout_a_certificate_rota
         project.ok(&["credential rotate n1.stock"]);
         let stock = project.read(".mesh/credentials/n1.stock.json");
         let token = project.ok(&["node token n3"]);
-        let token = EnrolmentToken::parse(token.lines().next().unwrap()).unwrap();
+        let token = token.lines().next().unwrap();
+        let shown =
+            project.fails(&["credential revoke", token]) + &project.read(".mesh/audit.jsonl");
+        assert!(shown.contains("revoke --node n3") && !shown.contains(token), "{shown}");
+        let token = EnrolmentToken::parse(token).unwrap();
         assert_eq!(token.trust().pins().unwrap().iter().len(), pins, "{step}");
         assert_eq!(Credential::parse(stock).unwrap().trust(), token.trust());
         // Ada's credential pins only the first certificate.

@@ -17,11 +17,11 @@ use mesh_manifest::AdoptedServer;
 use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};
 
 use super::probe::{self, AdoptedClients, ClientKey};
-use super::{Adopted, Progress, restore_file};
+use super::{Adopted, Progress, not_checked, restore_file};
 use crate::broker::activation::Activation;
 use crate::broker::config::Config;
 use crate::broker::context::{Account, Context, display_name};
-use crate::broker::health::{Inspection, Traffic};
+use crate::broker::health::{Inspection, Scope, Traffic};
 use crate::broker::interface::{Action, Broker, Changed, Owner, Review, no_tokens};
 use crate::broker::issued;
 use crate::error::{Error, ErrorKind, Result};
@@ -111,8 +111,11 @@ impl Broker for Jwt {
         store: &SecretStore,
         users: &BTreeSet<UserName>,
     ) -> Result<Activation> {
-        let published = self.send_and_confirm(store, &[]).await;
-        self.require_creds(store, users).and(published)
+        let mut activation = self.send_and_confirm(store, &[]).await?;
+        if let Some(Error { message, hint, .. }) = self.require_creds(store, users).err() {
+            activation.merge(Activation::Unverified(vec![format!("{message}; {hint}")]));
+        }
+        Ok(activation)
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {
@@ -121,6 +124,12 @@ impl Broker for Jwt {
 
     async fn inspect_servers(&self, traffic: Traffic, inspection: &mut Inspection) -> Result<()> {
         self.0.inspect_servers(traffic, inspection, self.progress(), self.import_progress()).await;
+        if inspection.scope == Scope::Audit
+            && let Ok(Some(export)) = self.read_claims()
+        {
+            let part = unverified_revocations(&export);
+            inspection.alarms.extend(part.as_deref().map(not_checked));
+        }
         Ok(())
     }
 
@@ -283,8 +292,6 @@ impl Jwt {
                 Some(_) => {}
             }
         }
-        let revoked = export.revoked.iter().filter(|user| !can_test(&user.creds));
-        let revoked = Vec::from_iter(revoked.map(|user| user.name.as_str()));
 
         let mut parts = vec![
             "the limits of accounts and users, and that the exports are private".to_owned(),
@@ -292,15 +299,22 @@ impl Jwt {
         ];
         for (users, part, reason) in [
             (absent, "the users", "their .creds files are not on this machine"),
-            (revoked, "the revocation of", "this machine has no current .creds files for them"),
             (scoped, "the permissions of", "their JWTs have none, so they need a scoped key"),
         ] {
             if !users.is_empty() {
                 parts.push(format!("{part} {}: {reason}", some_of(&users)));
             }
         }
+        parts.extend(unverified_revocations(&export));
         Ok(parts)
     }
+}
+
+fn unverified_revocations(export: &JwtExport) -> Option<String> {
+    let revoked = export.revoked.iter().filter(|user| !can_test(&user.creds));
+    let users = Vec::from_iter(revoked.map(|user| user.name.as_str()));
+    let reason = "this machine has no current .creds files for them";
+    (!users.is_empty()).then(|| format!("the revocation of {}: {reason}", some_of(&users)))
 }
 
 /// Returns whether a refused login with this file would show a revocation.

@@ -104,6 +104,20 @@ impl Adopted {
         Ok(self.digest_file().write(&Digest::compute(text).to_string())?)
     }
 
+    fn is_as_saved(&self) -> Result<bool> {
+        Ok(self.digest_file().read()? == Digest::compute(self.file.read()?).to_string())
+    }
+
+    /// Tells the operator what remains when the mesh stops using this server.
+    pub(super) fn leaving_note(&self) -> String {
+        format!(
+            "{} keeps the mesh's accounts, and no later revocation reaches it; have its owner remove \
+             those in {}",
+            self.server.url,
+            self.file.path().display()
+        )
+    }
+
     fn digest_file(&self) -> AccountsFile {
         AccountsFile::new(self.context.project.state_dir().join("mesh-accounts.digest"))
     }
@@ -211,10 +225,8 @@ impl Adopted {
                     Err(error) => alarms.push(outage(error)),
                 }
                 // A failure to connect has just become an alarm.
-                alarms.extend(self.unreached_members().await.unwrap_or_default().map(|part| {
-                    let hint = "see docs/reference/adoption.md";
-                    Alarm::new(AlarmKind::Notice, format!("not checked: {part}"), hint)
-                }));
+                let unreached = self.unreached_members().await.unwrap_or_default();
+                alarms.extend(unreached.as_deref().map(not_checked));
             }
         }
     }
@@ -224,7 +236,7 @@ impl Adopted {
         accounts: impl Future<Output = Result<Progress>>,
         imports: impl Future<Output = Result<Progress>>,
     ) -> Result<Progress> {
-        if self.digest_file().read()? != Digest::compute(self.file.read()?).to_string() {
+        if !self.is_as_saved()? {
             return Ok(restore_file());
         }
         let accounts = accounts.await?;
@@ -270,6 +282,10 @@ impl Progress {
             }),
         }
     }
+}
+
+fn not_checked(part: &str) -> Alarm {
+    Alarm::new(AlarmKind::Notice, format!("not checked: {part}"), "see docs/reference/adoption.md")
 }
 
 /// The step for an accounts file that is missing or has been replaced.

@@ -35,11 +35,11 @@ impl Preflight {
 
 impl Adopted {
     /// Runs the checks that apply to every adopted server. An accounts file may be overwritten only
-    /// if this mesh `has_written_file`.
+    /// if it is as last saved, or its content shows that this mesh `has_written_file`.
     pub(super) async fn preflight(&self, has_written_file: bool) -> Result<Preflight> {
         let greeting = self.greeting().await?;
         let mut findings = self.check_greeting(&greeting);
-        if !has_written_file && !self.file.read()?.trim().is_empty() {
+        if !has_written_file && !self.is_as_saved()? && !self.file.read()?.trim().is_empty() {
             let message = format!("this mesh did not write {}", self.file.path().display());
             let hint = "set `accounts` under `[bus.adopted]` to a new file";
             findings.push(Finding::new("file-exists", message, hint));

@@ -168,17 +168,21 @@ fn overflow_alarm(dead: &QueueInfo) -> Option<Alarm> {
     ))
 }
 
-/// Checks that RabbitMQ admits exactly the active users, with the permissions of the mesh files.
+/// Checks that RabbitMQ admits exactly the active users, with their secrets and their permissions.
 fn access_alarms(amqp: &Amqp, export: &Export) -> Result<Vec<Alarm>> {
     let mut alarms = Vec::new();
     for login in export.rows("permissions").filter_map(|row| row["user"].as_str()) {
-        if amqp.context.secret(login)?.is_some_and(|record| !record.state.is_active()) {
+        let Some(record) = amqp.context.secret(login)? else { continue };
+        let is_other = |hash| hash != record.verifier && Some(hash) != record.next;
+        if !record.state.is_active() {
+            let message = format!("{login} still has access to the broker");
             let hint = format!("run `mesh credential revoke {login}`");
-            alarms.push(Alarm::new(
-                Kind::Configuration,
-                format!("{login} still has access to the broker"),
-                hint,
-            ));
+            alarms.push(Alarm::new(Kind::Configuration, message, hint));
+        } else if export.hash(login).is_some_and(is_other) && !amqp.context.project.is_restored() {
+            let message = format!("the broker has another password for {login}");
+            let hint =
+                "rotate its credential; if you have changed both on purpose, run `mesh apply`";
+            alarms.push(Alarm::new(Kind::Configuration, message, hint));
         }
     }
     // A cutover changes the permissions.

@@ -49,6 +49,12 @@ impl<'a> Update<'a> {
 
     pub(crate) async fn remove(&self) -> Result<()> {
         self.remove_bindings().await?;
+        // An open channel would keep the permissions that were reset.
+        for account in self.new.context.accounts() {
+            if self.changes.contains(&Change::Reset { user: account.name }) {
+                self.management.disconnect(&account.principal).await?;
+            }
+        }
         self.remove_old_access().await
     }
 
