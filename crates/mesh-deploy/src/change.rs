@@ -3,9 +3,8 @@
 use mesh_admin::genesis::{self, DriftReport, DriftStatus};
 use mesh_core::name::ModuleName;
 use mesh_core::topology::ConsumerRef;
+use mesh_manifest::BrokerKind;
 use serde::{Serialize, Serializer};
-
-use crate::project::BrokerKind;
 
 /// An operator's consent to a kind of change.
 #[derive(Debug, Clone, PartialEq, Eq)]
