@@ -1,6 +1,11 @@
 /**
  * The mesh SDK for Node.js: durable events and request/reply tools, on NATS or RabbitMQ.
  *
+ * A payload arrives as the same JSON value, or is refused with a {@link MeshError} of the kind
+ * `invalid`, as an unknown option is. An integer beyond ±(2⁵³ − 1) is a `bigint`. An object is sent
+ * as the result of its `toJSON`, or else as its own properties, without those that are `undefined`.
+ * `NaN`, a `Map`, an `Error`, a `Buffer` and the like are refused.
+ *
  * @module
  */
 
@@ -49,7 +54,8 @@ export class Service {
   request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
 
   /**
-   * Returns the text of the manifest file.
+   * Returns the text of the manifest file. It has the JSON Schema of each tool and emitted event
+   * whose library exports one, as zod 4.2 and ArkType do. Any other is omitted with a warning.
    *
    * @throws {MeshError} If a name or a setting is invalid.
    */
@@ -61,8 +67,17 @@ export class Service {
    */
   start(): Promise<void>;
 
+  /**
+   * Like {@link start}, but does not wait for the broker, so that a web server can serve its other
+   * pages. Until the service has connected, it is unhealthy, and a publish or a call waits up to its
+   * timeout. A refused credential is logged, and tried again every 5 s.
+   *
+   * @throws {MeshError} If `mesh` is missing, or a name or a setting is invalid.
+   */
+  startInBackground(): Promise<void>;
+
   /** Starts the service, and closes it at SIGTERM or Ctrl-C. Another Ctrl-C ends the process at once. */
-  run(options?: CloseOptions): Promise<void>;
+  run(): Promise<void>;
 
   /** See {@link Broker.close}. The service can then be started again. */
   close(options?: CloseOptions): Promise<void>;
@@ -71,14 +86,19 @@ export class Service {
 export interface ServiceOptions extends ConnectOptions {
   /** The version in the manifest. A host restarts the module when it changes. Default: `0.1.0`. */
   version?: string;
-  /** The events that the service publishes, such as `reserved`. */
-  emits?: readonly string[];
+  /**
+   * The events that the service publishes, such as `["reserved"]`. With `{ reserved: schema }`, the
+   * manifest also describes their data. {@link Service.publish} does not check it.
+   */
+  emits?: readonly string[] | Readonly<Record<string, Schema<unknown> | null>>;
   /** The tools that it calls, such as `shop.price`. */
   calls?: readonly string[];
   /** The settings of a manifest's `[delivery]` table. Durations are text, such as `30s`. */
   delivery?: {
     ordered?: boolean;
     handler_timeout?: string;
+    /** How long {@link Service.close} waits for running handlers. A host honours it. Default: `8s`. */
+    shutdown_timeout?: string;
     max_attempts?: number;
     initial_delay?: string;
     max_delay?: string;
@@ -89,6 +109,8 @@ export interface ServiceOptions extends ConnectOptions {
 export interface ServeOptions {
   /** The description in the manifest, which people and AI agents see. Default: the name. */
   description?: string;
+  /** Describes the output in the manifest. The output is not checked. */
+  output?: Schema<unknown>;
 }
 
 /** Takes the checked payload, and the event or call that carried it. */
@@ -130,10 +152,10 @@ export class TestMesh {
   static start(service: Service): Promise<TestMesh>;
 
   /** Publishes an event that the service handles, as the module in its name. */
-  publish(event: string, data: unknown, options?: { id?: string }): Promise<Published>;
+  publish(event: string, data: unknown, options?: PublishOptions): Promise<Published>;
 
   /** Calls one of the service's tools. It fails like {@link Broker.request}. */
-  request<T = unknown>(tool: string, input: unknown, options?: { timeoutMs?: number }): Promise<T>;
+  request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
 
   /** Serves one of the service's `calls`, such as `shop.price`. It replaces an earlier fake. */
   fake<T>(tool: string, schema: Schema<T>, handler: Handler<T, ToolCall>): Promise<void>;
@@ -200,13 +222,13 @@ export interface ConnectOptions {
 
 /** A module's connection to the mesh. Each method fails with a {@link MeshError}. */
 export interface Broker {
-  /** The node and the module in the credential. */
+  /** The node and the module in the credential. `node` is empty until the broker has connected. */
   readonly node: string;
   readonly module: string;
 
   /**
-   * Resolves after {@link close}, and rejects if the runtime dies. Like any unhandled rejection,
-   * that ends the process by default.
+   * Resolves after {@link close}, and rejects if the runtime dies. That ends the process with status
+   * 1, unless the application handles the rejection and calls {@link close} within `graceMs`.
    */
   readonly closed: Promise<void>;
 
@@ -262,7 +284,7 @@ export interface Broker {
    */
   request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
 
-  /** Like {@link request}, but returns the output as JSON text, which keeps large numbers exact. */
+  /** Like {@link request}, but returns the output as JSON text. */
   requestJson(tool: string, input: unknown, options?: RequestOptions): Promise<string>;
 
   /**
@@ -288,12 +310,12 @@ export interface Broker {
    * Waits for SIGTERM or Ctrl-C, and then closes. It fails if the runtime dies first. Another Ctrl-C
    * ends the process at once with status 130, and the broker redelivers the unfinished events.
    */
-  run(options?: CloseOptions): Promise<void>;
+  run(): Promise<void>;
 
   /**
    * Stops receiving, waits for running handlers, and disconnects. Handlers that exceed the timeout
-   * are cancelled, and their events are redelivered without using an attempt. In a handler, this only
-   * starts to close.
+   * are cancelled. Their events are redelivered without using an attempt, unless they still return
+   * [without having noticed]{@link Received.signal}. In a handler, this only starts to close.
    */
   close(options?: CloseOptions): Promise<void>;
 }
@@ -306,6 +328,7 @@ export interface PublishOptions {
   id?: string;
   /** The version of the data's schema. */
   schema?: string;
+  headers?: MessageHeaders;
   /** Overrides the active trace, and what is inherited from the running handler. */
   context?: Context;
 }
@@ -332,16 +355,27 @@ export interface Subscription extends SubscribeOptions {
 export interface RequestOptions {
   /** Default: 30 s. */
   timeoutMs?: number;
+  headers?: MessageHeaders;
   /** Overrides the active trace, and what is inherited from the running handler. */
   context?: Context;
 }
 
 export interface CloseOptions {
-  /** Default: 8 s. */
+  /** Default: the manifest's `shutdown_timeout`, or 8 s. A host waits only for that. */
   timeoutMs?: number;
 }
 
-/** The cause and the W3C trace context that a handler's publishes and requests inherit. */
+/**
+ * The sender's own headers, such as `x-tenant`, which a handler does not pass on by itself. Names
+ * arrive in lowercase, and those of the protocol and the brokers are refused. The value of an `x-`
+ * header can be any text of up to 16 KiB, once it is percent-encoded.
+ */
+export type MessageHeaders = Readonly<Record<string, string>>;
+
+/**
+ * The cause and the W3C trace context that a handler's publishes and requests inherit. `null` removes
+ * an inherited value. An invalid one is refused, so percent-encode the values in `baggage`.
+ */
 export interface Context {
   causationId?: string | null;
   traceparent?: string | null;
@@ -354,10 +388,14 @@ export type EventHandler<T> = (event: ReceivedEvent<T>) => unknown;
 interface Received {
   /** The payload as it was sent. */
   readonly json: string;
+  readonly headers: MessageHeaders;
   readonly context: Context;
   /**
    * Aborted when the handler must stop, or when a tool's caller has timed out. Pass it to anything
    * slow. The broker's own methods observe it automatically.
+   *
+   * A cancelled handler that returns has succeeded only if it has never read this property, and none
+   * of its publishes or calls was aborted.
    */
   readonly signal: AbortSignal;
 }

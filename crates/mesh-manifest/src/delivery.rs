@@ -19,6 +19,7 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
             "max_delay",
             "max_in_flight",
             "handler_timeout",
+            "shutdown_timeout",
             "ordered",
         ],
     );
@@ -41,5 +42,9 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
         .get("handler_timeout")
         .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)
         .unwrap_or(settings.handler_timeout);
+    settings.shutdown_timeout = table
+        .get("shutdown_timeout")
+        .duration(Duration::ZERO..=MAX_HANDLER_TIMEOUT)
+        .unwrap_or(settings.shutdown_timeout);
     settings
 }

@@ -164,6 +164,8 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
     expect_unique(strings_at_key(&provides, "name"));
     expect_unique(strings_at_key(&requires, "provision"));
 
+    let delivery = read_delivery(&root.get("delivery"));
+
     // The fields that use `?` come last, so that an early return cannot skip the checks of the
     // others.
     Some(ModuleManifest {
@@ -176,8 +178,8 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         provides: provides.iter().filter_map(read_provision).collect(),
         requires: requires.iter().filter_map(read_requirement).collect(),
         claims: root.get("claims").list(Field::parse),
-        delivery: read_delivery(&root.get("delivery")),
-        run: read_run(&root.get("run")),
+        delivery,
+        run: read_run(&root.get("run"), &delivery),
         source: root.source(),
         name: name?,
         version: version?,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use mesh_core::event::DeliverySettings;
 use serde::{Deserialize, Serialize};
 
 use super::DiagnosticKind;
@@ -34,12 +35,26 @@ pub struct Run {
     pub artefact: Option<Artefact>,
     /// How the host decides that the process works.
     pub readiness: Readiness,
+    /// The module's [`shutdown_timeout`](DeliverySettings::shutdown_timeout) in milliseconds, unless
+    /// it is the default.
+    #[serde(rename = "shutdownTimeoutMs", default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_timeout_ms: Option<u64>,
 }
 
 impl Run {
     /// The environment variables that the host sets, and that `env` therefore cannot.
     const RESERVED_ENV: [&str; 5] =
         ["MESH_CREDENTIAL", "MESH_MANIFEST", "MESH_PROVISIONS", "MESH_READY_FILE", "MESH_STATE"];
+    /// The time after the shutdown timeout, in which cancelled handlers stop and the module
+    /// disconnects.
+    const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+    /// Returns how long a host waits between SIGTERM and SIGKILL: the shutdown timeout, plus 15 s.
+    #[must_use]
+    pub fn stop_timeout(&self) -> Duration {
+        let default = DeliverySettings::default().shutdown_timeout;
+        self.shutdown_timeout_ms.map_or(default, Duration::from_millis) + Self::EXIT_TIMEOUT
+    }
 }
 
 /// Where `mesh apply` reads the value of a secret environment variable.
@@ -160,7 +175,7 @@ impl TryFrom<UncheckedArtefact> for Artefact {
     }
 }
 
-pub(super) fn read_run(table: &Field<'_>) -> Option<Run> {
+pub(super) fn read_run(table: &Field<'_>, delivery: &DeliverySettings) -> Option<Run> {
     table.table()?;
     let command = table.get("command");
     let artefact = table.get("artefact");
@@ -182,10 +197,13 @@ pub(super) fn read_run(table: &Field<'_>) -> Option<Run> {
     } else if arguments.first().is_none_or(String::is_empty) {
         command.error(DiagnosticKind::Empty);
     }
+    let shutdown_timeout = Some(delivery.shutdown_timeout)
+        .filter(|timeout| *timeout != DeliverySettings::default().shutdown_timeout);
     let mut run = Run {
         command: arguments,
         artefact: read_artefact(&artefact),
         readiness: read_readiness(table),
+        shutdown_timeout_ms: shutdown_timeout.and_then(|it| it.as_millis().try_into().ok()),
         ..Run::default()
     };
     read_env(&table.get("env"), &mut run);

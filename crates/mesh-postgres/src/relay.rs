@@ -401,7 +401,8 @@ impl Row {
             name: row.try_get("name")?,
             id: row.try_get("id")?,
             cause: row.try_get("cause")?,
-            trace,
+            // An invalid trace would otherwise keep the event from being published.
+            trace: trace.sanitised(),
             data: row.try_get("data")?,
         })
     }

@@ -1,7 +1,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use mesh_core::event::PatternError;
+use mesh_core::event::{PatternError, TraceContextError};
 use mesh_core::identity::Principal;
 use mesh_core::json::{JsonError, SerializeError};
 use mesh_core::message::{HeaderError, PublishIdError};
@@ -109,6 +109,9 @@ pub enum PublishError {
     /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
+    /// The trace context that the caller has given is invalid.
+    #[error(transparent)]
+    Trace(#[from] TraceContextError),
     /// The message ID is too long for the broker.
     #[error(transparent)]
     Id(#[from] PublishIdError),
@@ -223,6 +226,9 @@ pub enum RequestError {
     /// A header name or value is invalid.
     #[error(transparent)]
     Header(#[from] HeaderError),
+    /// The trace context that the caller has given is invalid.
+    #[error(transparent)]
+    Trace(#[from] TraceContextError),
     /// Any other transport error.
     #[error(transparent)]
     Transport(TransportError),

@@ -1,5 +1,7 @@
 //! Publishing events.
 
+use std::borrow::Cow;
+
 use mesh_core::event::{Event, EventId, ExtraHeaders, TraceContext};
 use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
@@ -80,8 +82,9 @@ impl OutgoingEvent {
         self
     }
 
-    /// Publishes the event as a child of `trace`. Values that are invalid under W3C rules are
-    /// dropped. Inside a handler, the default is the trace of the message being handled.
+    /// Publishes the event as a child of `trace`. Inside a handler, the default is the trace of the
+    /// message being handled. An invalid trace fails the publish, so call
+    /// [`sanitised`](TraceContext::sanitised) on one that comes from the network.
     #[must_use]
     pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
@@ -171,6 +174,7 @@ impl<S: Has<Events>> Broker<S> {
         let mut event = Event::new(id.clone(), module.clone(), node.clone(), now, data)
             .with_extra(outgoing.extra);
         let context = outgoing.context.unwrap_or_else(HandlerContext::current);
+        outgoing.trace.as_ref().unwrap_or(&context.trace).check()?;
         if let Some(cause) = outgoing.causation.or_else(|| context.cause.clone()) {
             event = event.with_causation(cause);
         }
@@ -192,7 +196,7 @@ impl<S: Has<Events>> Broker<S> {
         let timer = observer.start_send(&subject, &observer.other_events, span.clone());
         let message = Message::new(subject, body).with_headers(headers(&event)?);
         let trace = observer.outgoing_trace(outgoing.trace, context.trace.clone(), &span);
-        let message = with_trace_headers(message, &trace)?;
+        let message = with_headers(message, trace.headers())?;
 
         let appended = self.append(message, &event, &random_id, &context).instrument(span).await;
         // Health reports whether the events that handlers publish are stored.
@@ -316,12 +320,12 @@ fn final_error(earlier: Option<TransportError>, last: TransportError) -> Transpo
     }
 }
 
-/// Adds the trace context headers to `message`.
-pub(crate) fn with_trace_headers(
+/// Adds headers, whose values are in wire form, to `message`.
+pub(crate) fn with_headers<'a>(
     mut message: Message,
-    trace: &TraceContext,
+    headers: impl Iterator<Item = (impl Into<Cow<'static, str>>, &'a str)>,
 ) -> Result<Message, HeaderError> {
-    for (name, value) in trace.headers() {
+    for (name, value) in headers {
         message = message.with_header(HeaderName::new(name)?, HeaderValue::new(value.to_owned())?);
     }
     Ok(message)

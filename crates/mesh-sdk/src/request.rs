@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use mesh_core::event::TraceContext;
+use mesh_core::event::{ExtraHeaders, TraceContext};
 use mesh_core::identity::Responder;
 use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderValue, Message, names};
@@ -16,7 +16,7 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::RequestError;
 use crate::observe::{HandlerContext, operation_span};
-use crate::publish::with_trace_headers;
+use crate::publish::with_headers;
 use crate::retry::with_timeout;
 use crate::scope::{Has, RequestOnly};
 
@@ -28,6 +28,7 @@ use crate::scope::{Has, RequestOnly};
 pub struct ToolRequest {
     tool: ToolRef,
     timeout: Duration,
+    extra: ExtraHeaders,
     trace: Option<TraceContext>,
     context: Option<HandlerContext>,
 }
@@ -37,7 +38,8 @@ impl ToolRequest {
     #[must_use]
     pub fn new(module: ModuleName, tool: ToolName) -> Self {
         let tool = ToolRef { module, tool };
-        Self { tool, timeout: Duration::from_secs(30), trace: None, context: None }
+        let extra = ExtraHeaders::default();
+        Self { tool, timeout: Duration::from_secs(30), extra, trace: None, context: None }
     }
 
     /// Sets how long to wait for the reply. Default: 30 s.
@@ -47,8 +49,17 @@ impl ToolRequest {
         self
     }
 
-    /// Sends the request as a child of `trace`. Values that are invalid under W3C rules are
-    /// dropped. Inside a handler, the default is the trace of the message being handled.
+    /// Sets additional `x-` headers, which the handler reads from
+    /// [`ToolCall::extra`](crate::ToolCall::extra).
+    #[must_use]
+    pub fn extra_headers(mut self, headers: ExtraHeaders) -> Self {
+        self.extra = headers;
+        self
+    }
+
+    /// Sends the request as a child of `trace`. Inside a handler, the default is the trace of the
+    /// message being handled. An invalid trace fails the request, so call
+    /// [`sanitised`](TraceContext::sanitised) on one that comes from the network.
     #[must_use]
     pub fn trace_context(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
@@ -108,16 +119,19 @@ impl<S: Has<RequestOnly>> Broker<S> {
     /// Like [`request`](Self::request), but takes and returns raw JSON.
     pub(crate) async fn request_json(
         &self,
-        ToolRequest { tool, timeout, trace, context }: ToolRequest,
+        ToolRequest { tool, timeout, extra, trace, context }: ToolRequest,
         input: JsonText,
     ) -> Result<JsonText, RequestError> {
         let subject =
             MeshSubject::Tool { module: tool.module.clone(), tool: tool.tool }.to_subject()?;
         let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let mut message = Message::new(subject.clone(), input.into_bytes())
+        let message = Message::new(subject.clone(), input.into_bytes())
             .with_header(names::CONTENT_TYPE, HeaderValue::json())
             .with_header(names::TIMEOUT_MS, HeaderValue::from(millis));
+        let extra = extra.iter().map(|(name, value)| (name.to_owned(), value));
+        let mut message = with_headers(message, extra)?;
         let context = context.unwrap_or_else(HandlerContext::current);
+        trace.as_ref().unwrap_or(&context.trace).check()?;
         if let Some(cause) = context.cause {
             message =
                 message.with_header(names::CAUSATION_ID, HeaderValue::new(cause.to_string())?);
@@ -134,7 +148,7 @@ impl<S: Has<RequestOnly>> Broker<S> {
         );
         let timer = observer.start_send(&subject, &observer.other_tools, span.clone());
         let trace = observer.outgoing_trace(trace, context.trace, &span);
-        let message = with_trace_headers(message, &trace)?;
+        let message = with_headers(message, trace.headers())?;
         let reply = self.send_request(Responder::Module(tool.module), subject, message, timeout);
         let reply = reply.instrument(span).await;
         timer.finish(reply.as_ref().err().map(RequestError::kind));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
-use mesh_core::event::{self, EventId, TraceContext};
+use mesh_core::event::{self, EventId, ExtraHeaders, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
 use mesh_core::message::{HeaderValue, Headers, names};
@@ -48,6 +48,8 @@ pub struct ToolCall {
     /// The remainder of the caller's timeout, if it sent one. Never zero, because an expired call
     /// does not reach the handler.
     pub timeout: Option<Duration>,
+    /// The headers that the caller has added. They are its own, unverified claims.
+    pub extra: ExtraHeaders,
     /// What the messages that this handler sends inherit.
     pub context: HandlerContext,
 }
@@ -293,8 +295,10 @@ impl Server {
             span_id = Empty,
         );
         let caller = call.caller().cloned();
+        let extra = ExtraHeaders::read(headers.iter());
         let call = async move {
-            let call = ToolCall { input, caller, timeout, context: HandlerContext::current() };
+            let call =
+                ToolCall { input, caller, timeout, extra, context: HandlerContext::current() };
             self.observer.wrap_handler((self.handler)(call)).await
         };
         self.observer.process(span, &self.process_labels, context, call).await

@@ -24,7 +24,7 @@ pub struct Request {
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
     Event(Box<ReceivedEvent>),
-    Call(ToolCall),
+    Call(Box<ToolCall>),
 }
 
 impl Request {

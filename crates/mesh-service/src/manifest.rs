@@ -112,6 +112,9 @@ fn delivery_section(delivery: DeliverySettings) -> Section {
     if delivery.handler_timeout != default.handler_timeout {
         section.push(("handler_timeout", duration(delivery.handler_timeout)));
     }
+    if delivery.shutdown_timeout != default.shutdown_timeout {
+        section.push(("shutdown_timeout", duration(delivery.shutdown_timeout)));
+    }
     if let Some(limit) = delivery.max_in_flight {
         section.push(("max_in_flight", i64::try_from(limit).unwrap_or(i64::MAX).into()));
     }

@@ -83,7 +83,6 @@ pub(crate) struct Options {
     pub(crate) dedup_store: Option<Arc<dyn DedupStore>>,
     pub(crate) extensions: Vec<Arc<dyn Extension>>,
     pub(crate) provider: Option<ServeProvider>,
-    pub(crate) shutdown_timeout: Option<Duration>,
     #[cfg(any(feature = "nats", feature = "amqp"))]
     pub(crate) target: Option<crate::process::Target>,
     #[cfg(feature = "http")]
@@ -404,14 +403,15 @@ impl<S: Send + Sync + 'static> Service<S> {
     }
 
     /// Sets how long a shutdown waits for running handlers, whose events are then redelivered.
-    /// Default: 8 s, which is within Docker's grace period.
+    /// Up to 24 hours. Default: 8 s, which is within Docker's grace period. It is part of the
+    /// manifest, so that a host waits long enough.
     ///
     /// ```
     /// # use {mesh_service::Service, std::time::Duration};
     /// let stock: Service = Service::new("stock").shutdown_timeout(Duration::from_secs(25));
     /// ```
     pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
-        self.options.shutdown_timeout = Some(timeout);
+        self.declared.delivery.shutdown_timeout = timeout;
         self
     }
 

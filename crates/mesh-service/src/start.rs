@@ -18,7 +18,6 @@ use crate::error::{Error, to_handler_error, to_tool_failure};
 use crate::extension::Extension;
 use crate::service::{Entry, Kind, Route, Service};
 
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(250), max: Duration::from_secs(5) };
 
@@ -166,7 +165,7 @@ impl Service {
         let handle = Handle {
             extension_tasks: client.extensions().map(|it| it.start(&client)).collect(),
             client,
-            shutdown_timeout: self.options.shutdown_timeout.unwrap_or(SHUTDOWN_TIMEOUT),
+            shutdown_timeout: manifest.delivery.shutdown_timeout,
             tasks: JoinSet::new(),
         };
         let client = handle.client();
@@ -186,7 +185,8 @@ impl Service {
         let name = entry.name;
         let route = self.route(entry, client);
         let handler = move |call| {
-            let output = route.clone().oneshot(Request { name, message: Message::Call(call) });
+            let message = Message::Call(Box::new(call));
+            let output = route.clone().oneshot(Request { name, message });
             async move { output.await.map_err(|error| to_tool_failure(name, &error)) }
         };
         Ok(client.broker().handle(self.declared.local_name(name)?, handler).await?)

@@ -11,6 +11,7 @@ use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::Port;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
+use mesh_tests::wait::wait_until;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
@@ -75,16 +76,23 @@ async fn run_url_examples(url: &str) {
     assert!(log.contains("INFO") && !log.to_lowercase().contains("error"), "{log}");
     crate::embedding::publish_at(url).await.unwrap();
 
-    let mut server = tokio::process::Command::from(example("embed_in_axum"));
-    let mut server =
-        server.envs(environment).stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let line =
-        BufReader::new(server.stdout.take().unwrap()).lines().next_line().await.unwrap().unwrap();
-    for (request, status) in [("POST /orders/7", " 202 "), ("GET /stock/lamp", " 503 ")] {
-        let mut stream = TcpStream::connect(line.split('/').nth(2).unwrap()).unwrap();
-        write!(stream, "{request} HTTP/1.0\r\n\r\n").unwrap();
-        let response = std::io::read_to_string(stream).unwrap();
-        assert!(response.contains(status), "{response}");
+    let unused = Port::reserve().unwrap();
+    let no_broker = format!("nats://{}", unused.address());
+    for (url, placed) in [(url, " 202 "), (&no_broker, " 503 ")] {
+        let mut server = tokio::process::Command::from(example("embed_in_axum"));
+        server.envs(environment).env("MESH_URL", url).stdout(Stdio::piped()).kill_on_drop(true);
+        let mut server = server.spawn().unwrap();
+        let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+        let line = lines.next_line().await.unwrap().unwrap();
+        for (request, status) in [("POST /orders/7", placed), ("GET /stock/lamp", " 503 ")] {
+            wait_until(async || {
+                let mut stream = TcpStream::connect(line.split('/').nth(2).unwrap()).unwrap();
+                stream.set_read_timeout(Some(mesh_tests::wait::TIMEOUT)).unwrap();
+                write!(stream, "{request} HTTP/1.0\r\n\r\n").unwrap();
+                std::io::read_to_string(stream).unwrap().contains(status)
+            })
+            .await;
+        }
     }
 }
 

@@ -10,15 +10,14 @@ import subprocess
 import threading
 import time
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from ._broker import PROTOCOL, Broker, Options, build, full_name, logger, millis
+from ._broker import PROTOCOL, Broker, Options, build, full_name, logger, millis, publish_params, request_params
 from ._errors import MeshError, TimedOutError, from_response
-from ._payloads import encode
 from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, request_line
 from ._tracing import span
 from ._types import Context, Published
@@ -82,21 +81,32 @@ class BlockingClient:
         *,
         id: str | None = None,
         schema: str | None = None,
+        headers: Mapping[str, str] | None = None,
         context: Context | None = None,
     ) -> Published:
         """Publishes an event, and waits until the broker has stored it. See `Broker.publish`."""
         if broker := self._running_broker():
-            return _wait(broker, lambda: broker.publish(event, data, id=id, schema=schema, context=context))
-        with span("publish", full_name(self._service.name, event), context, {}) as context:
-            params = {"event": event, "body": encode(data), "id": id, "schema": schema, "context": context}
+            return _wait(
+                broker, lambda: broker.publish(event, data, id=id, schema=schema, headers=headers, context=context)
+            )
+        with span("publish", full_name(self._service.name, event), context, {}) as trace:
+            params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, self._call("publish", params, self._publish_timeout()))
 
-    def request(self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None) -> Any:
+    def request(
+        self,
+        tool: str,
+        input: object,
+        *,
+        timeout: float = 30,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
+    ) -> Any:
         """Calls a tool, and returns its output. See `Broker.request`."""
         if broker := self._running_broker():
-            return _wait(broker, lambda: broker.request(tool, input, timeout=timeout, context=context))
-        with span("request", tool, context, {}) as context:
-            params = {"tool": tool, "body": encode(input), "timeoutMs": millis(timeout), "context": context}
+            return _wait(broker, lambda: broker.request(tool, input, timeout=timeout, headers=headers, context=context))
+        with span("request", tool, context, {}) as trace:
+            params = request_params(tool, input, timeout, headers) | trace
             return json.loads(self._call("request", params, timeout)["body"])
 
     def _running_broker(self) -> Broker | None:
@@ -169,10 +179,10 @@ def _wait(broker: Broker, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
     return Handover(broker._loop, operation).result()
 
 
-def render_manifest(declaration: Message, options: Options) -> str:
+def render_manifest(params: Message, options: Options) -> str:
     connection = _Connection(options)
     try:
-        return str(connection.send("manifest", {"service": declaration}).result()["text"])
+        return str(connection.send("manifest", params).result()["text"])
     finally:
         connection.end(MeshError("closed", "the broker is closed"))
 

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
 from types import FrameType
-from typing import Any, NamedTuple, NoReturn, Self, TypedDict, TypeVar, Unpack
+from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack
 
 from ._errors import MeshError, Reject, Retry, ToolFailure
 from ._payloads import Undecodable, encode
@@ -27,7 +27,8 @@ from ._runtime import Message, Runtime
 from ._tracing import span
 from ._types import Context, Event, EventHandler, Health, Published, Subscription, ToolCall, ToolHandler
 
-PROTOCOL = 2
+PROTOCOL = 3
+DEFAULT_GRACE = 10
 MAX_ERROR_LENGTH = 4096
 # A wrapper such as `uv run` may pass on a Ctrl-C that this process has also received, within this many seconds.
 REPEATED_SIGNAL = 0.5
@@ -51,11 +52,18 @@ if sys.platform != "win32":
     os.register_at_fork(after_in_child=_after_fork)
 
 
-class _Run(NamedTuple):
+@dataclasses.dataclass
+class _Run:
     """The handler on whose behalf a task or a thread is running."""
 
     id: int | None
     context: Context
+    task: "asyncio.Task[object]" = dataclasses.field(init=False)
+    is_affected: bool = False
+    """Whether the handler may have noticed a cancellation, and so have returned before its work was done."""
+
+    def cancel(self) -> None:
+        self.is_affected |= self.task.cancel()
 
 
 _NO_RUN = _Run(None, Context())
@@ -92,7 +100,13 @@ async def connect(manifest: str | os.PathLike[str], **options: Unpack[Options]) 
             SIGTERM or Ctrl-C has ended the wait for it.
     """
     async with until_signal():
-        return await open_broker({"manifest": os.fspath(manifest)}, **options)
+        broker = await start_runtime(options)
+        try:
+            await broker._initialize({"manifest": os.fspath(manifest)})
+        except BaseException:
+            await broker.close(0)
+            raise
+        return broker
 
 
 @asynccontextmanager
@@ -125,54 +139,39 @@ async def until_signal() -> AsyncIterator[None]:
                 signal.signal(number, handler)
 
 
-async def open_broker(
-    source: Message,
-    *,
-    wait: bool = True,
-    concurrency: int | None = None,
-    publish_timeout: float | None = None,
-    grace: float = 10,
-    endpoints: str | None = None,
-    env: Mapping[str, str] | None = None,
-) -> "Broker":
-    params = source | {
-        "protocol": PROTOCOL,
-        "processId": os.getpid(),
-        "wait": wait,
-        "concurrency": concurrency,
-        "publishTimeoutMs": millis(publish_timeout),
-        "graceMs": millis(grace),
-        "endpoints": endpoints,
-    }
-    runtime = await Runtime.start({**os.environ, **(env or {})})
-    broker = Broker(runtime, grace)
-    try:
-        identity = await runtime.request("initialize", params)
-    except BaseException:
-        runtime.end()
-        await asyncio.wait([broker._reader])
-        raise
-    broker.node = identity["node"]
-    broker.module = identity["module"]
-    return broker
+def check_options(options: Options) -> None:
+    for name in options:
+        if name not in Options.__annotations__:
+            raise MeshError(
+                "invalid", f"unknown option `{name}`; expected one of: {', '.join(Options.__annotations__)}"
+            )
+
+
+async def start_runtime(options: Options) -> "Broker":
+    """Returns a broker that has yet to be initialised."""
+    check_options(options)
+    return Broker(await Runtime.start({**os.environ, **(options.get("env") or {})}), options)
 
 
 class Broker:
     """A module's connection, as `connect` returns it. `async with` closes it. Each method can raise `MeshError`."""
 
     node: str = ""
-    """The node in the credential."""
+    """The node in the credential, once the broker has connected."""
     module: str = ""
     """The module in the credential."""
 
-    def __init__(self, runtime: Runtime, grace: float) -> None:
+    def __init__(self, runtime: Runtime, options: Options) -> None:
         self._loop = asyncio.get_running_loop()
         self._runtime = runtime
-        self._grace = grace
+        self._options = options
+        self._grace = options.get("grace", DEFAULT_GRACE)
+        # From the manifest. Until the broker has connected, there is nothing to wait for.
+        self._shutdown_timeout = 0.0
         # The runtime refers to a handler by its index. Each has its pattern, or its tool's full name.
         self._handlers: list[tuple[Callable[[Any], object], str]] = []
         # The running handlers, by the ID of the runtime's request.
-        self._runs: dict[int, asyncio.Task[object]] = {}
+        self._runs: dict[int, _Run] = {}
         self._current_run = ContextVar("current_run", default=_NO_RUN)
         # The signals that `run` is handling.
         self._signals: list[signal.Signals] = []
@@ -187,6 +186,7 @@ class Broker:
         *,
         id: str | None = None,
         schema: str | None = None,
+        headers: Mapping[str, str] | None = None,
         context: Context | None = None,
     ) -> Published:
         """Publishes one of the manifest's `emits`, and waits until the broker has stored it.
@@ -194,17 +194,21 @@ class Broker:
             await broker.publish("order.placed", {"id": 7})
 
         `data` can contain JSON values, dataclasses, pydantic models, enums, UUIDs, dates, times and decimals.
+        Anything else is refused, as are NaN and a dict in which two keys have the same text.
 
         Consumers skip an event whose name and `id` they have handled, so an `id` must be unique among the events of
         one name. In an event handler, the default is derived from the handled event and `data`, so a retry that
         publishes the same data causes no duplicate. Elsewhere it is random.
-        `context` overrides the active trace, and what is inherited from the running handler.
+
+        `headers` are the sender's own, such as `x-tenant`, and a handler does not pass them on by itself. Names arrive
+        in lowercase, and those of the protocol and the brokers are refused. `context` overrides the active trace, and
+        what is inherited from the running handler.
 
         Raises:
             MeshError: After `timed_out`, `disconnected`, `no_quorum`, `full` or `runtime`, the event may be stored.
         """
-        with span("publish", full_name(self.module, event), context, self._current_run.get().context) as context:
-            params = {"event": event, "body": encode(data), "id": id, "schema": schema, "context": context}
+        with span("publish", full_name(self.module, event), context, self._current_run.get().context) as trace:
+            params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, await self._runtime.request("publish", params))
 
     async def subscribe(self, pattern: str, handler: EventHandler, *, ordered_by: str | None = None) -> None:
@@ -231,22 +235,36 @@ class Broker:
         ]
         await self._runtime.request("subscribe", {"subscriptions": entries})
 
-    async def request(self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None) -> Any:
+    async def request(
+        self,
+        tool: str,
+        input: object,
+        *,
+        timeout: float = 30,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
+    ) -> Any:
         """Calls one of the manifest's `calls`, and returns its output. `timeout` is in seconds.
 
             lamps = await broker.request("stock.count", {"article": "lamp"})
 
-        A call is never retried. Expect `DeniedError`, `NoRespondersError`, `TimedOutError`, `TooLargeError` and
-        `ToolFailedError`.
+        `headers` and `context` are as for `publish`. A call is never retried. Expect `DeniedError`,
+        `NoRespondersError`, `TimedOutError`, `TooLargeError` and `ToolFailedError`.
         """
-        return json.loads(await self.request_json(tool, input, timeout=timeout, context=context))
+        return json.loads(await self.request_json(tool, input, timeout=timeout, headers=headers, context=context))
 
     async def request_json(
-        self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None
+        self,
+        tool: str,
+        input: object,
+        *,
+        timeout: float = 30,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
     ) -> str:
         """Like `request`, but returns the output as JSON text."""
-        with span("request", tool, context, self._current_run.get().context) as context:
-            params = {"tool": tool, "body": encode(input), "timeoutMs": millis(timeout), "context": context}
+        with span("request", tool, context, self._current_run.get().context) as trace:
+            params = request_params(tool, input, timeout, headers) | trace
             output: str = (await self._runtime.request("request", params))["body"]
             return output
 
@@ -265,16 +283,19 @@ class Broker:
         """Returns the current state, without network traffic."""
         return build(Health, await self._runtime.request("health", {}))
 
-    async def run(self, timeout: float = 8) -> None:
-        """Waits for SIGTERM or Ctrl-C, and then closes. It raises `RuntimeExitedError` if the runtime dies first.
+    async def run(self) -> None:
+        """Waits for SIGTERM or Ctrl-C, and then closes.
 
         Another Ctrl-C ends the process at once with status 130, and the broker redelivers the unfinished events.
+
+        Raises:
+            RuntimeExitedError: The runtime has died. The process ends after `grace` seconds, unless `close` is called.
         """
         self._runtime.check_usable()
         # On Windows, Ctrl-C cancels the main task instead.
         self._signals = [] if sys.platform == "win32" else [signal.SIGTERM, signal.SIGINT]
         for number in self._signals:
-            self._loop.add_signal_handler(number, self._start_closing, timeout)
+            self._loop.add_signal_handler(number, self._start_closing, None)
         if self._signals:
             _exit_at_second_interrupt()
         try:
@@ -282,14 +303,16 @@ class Broker:
         finally:
             while self._signals:
                 self._loop.remove_signal_handler(self._signals.pop())
-        await self.close()
         if reason.kind != "closed":
             raise reason.with_traceback(None)
+        await self.close()
 
-    async def close(self, timeout: float = 8) -> None:
+    async def close(self, timeout: float | None = None) -> None:
         """Stops receiving, waits for running handlers, and disconnects. In a handler, this only starts to close.
 
-        Handlers are cancelled after `timeout` seconds, and their events are redelivered without using an attempt.
+        Handlers are cancelled after `timeout` seconds, and their events are redelivered without using an attempt. A
+        plain function cannot be cancelled, and has succeeded if it returns within `grace`. The default is the
+        manifest's `shutdown_timeout`, or 8 s. A host waits only for that.
         """
         if self._runtime.is_inherited or self._loop.is_closed():
             return
@@ -306,7 +329,24 @@ class Broker:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _start_closing(self, timeout: float) -> asyncio.Task[None]:
+    async def _initialize(self, source: Message) -> None:
+        """Connects. `source` has the parameters that give the manifest."""
+        params = source | {
+            "protocol": PROTOCOL,
+            "processId": os.getpid(),
+            "wait": self._options.get("wait"),
+            "concurrency": self._options.get("concurrency"),
+            "publishTimeoutMs": millis(self._options.get("publish_timeout")),
+            "graceMs": millis(self._grace),
+            "endpoints": self._options.get("endpoints"),
+        }
+        result = await self._runtime.request("initialize", params)
+        self.node = result["node"]
+        self.module = result["module"]
+        self._shutdown_timeout = result["shutdownTimeoutMs"] / 1000
+
+    def _start_closing(self, timeout: float | None) -> asyncio.Task[None]:
+        timeout = self._shutdown_timeout if timeout is None else timeout
         self._closing = self._closing or asyncio.create_task(self._close(timeout))
         return self._closing
 
@@ -315,10 +355,10 @@ class Broker:
         deadline = self._loop.time() + timeout
         if self._runtime.unconfirmed:
             await asyncio.wait(self._runtime.unconfirmed, timeout=timeout)
-        # This fails only if the reader has stopped, which reports the reason.
+        # This fails only if the runtime has not connected, or if the reader has stopped, which reports the reason.
         with suppress(MeshError):
             await self._runtime.request("close", {"timeoutMs": millis(deadline - self._loop.time())})
-            self._runtime.end()
+        self._runtime.end()
         await asyncio.wait([self._reader])
 
     def _register(self, handler: Callable[[Any], object], name: str) -> int:
@@ -338,10 +378,10 @@ class Broker:
         finally:
             # The broker redelivers the handlers' events once the runtime has gone, so they must stop first.
             if self._runs:
-                for task in self._runs.values():
-                    task.cancel()
+                for run in self._runs.values():
+                    run.cancel()
                 self._loop.call_later(self._grace, lambda: self._runs and _exit("a cancelled handler has not stopped"))
-                await asyncio.wait(self._runs.values())
+                await asyncio.wait([run.task for run in self._runs.values()])
             self._runtime.end()
 
     def _detach_after_fork(self) -> None:
@@ -357,10 +397,10 @@ class Broker:
                 self._start_handler(message, build(Event, params | {"json": params["body"]}), _event_result)
             case "call":
                 timeout = params["timeoutMs"] and params["timeoutMs"] / 1000
-                call = ToolCall(params["body"], params["caller"], timeout, params["context"])
+                call = ToolCall(params["body"], params["caller"], timeout, params["headers"], params["context"])
                 self._start_handler(message, call, _call_result)
-            case "cancel" if task := self._runs.get(params["id"]):
-                task.cancel()
+            case "cancel" if run := self._runs.get(params["id"]):
+                run.cancel()
             case "exit":
                 _exit(params["message"])
 
@@ -368,15 +408,16 @@ class Broker:
         self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
         handler, name = self._handlers[request["params"]["handler"]]
+        run = self._runs[request["id"]] = _Run(request["id"], received.context)
 
-        async def run() -> object:
-            self._current_run.set(_Run(request["id"], received.context))
+        async def execute() -> object:
+            self._current_run.set(run)
             if isinstance(received, Event):
                 running = span("process", f"{received.module}.{received.name}", received.context, {}, received.id)
             else:
                 running = span("handle", name, received.context, {})
             with running:
-                return await _call(handler, received)
+                return await _call(handler, received, run)
 
         # A callback also runs for a task that is cancelled before its first step.
         def respond(task: asyncio.Task[object]) -> None:
@@ -385,13 +426,14 @@ class Broker:
             if error is not None and not isinstance(error, (*_DELIBERATE, asyncio.CancelledError)):
                 logger.error("the handler failed for %s", _describe_message(received, name), exc_info=error)
             try:
-                self._runtime.respond(request["id"], to_result(task.result() if error is None else None, error))
+                result = to_result(task.result() if error is None else None, error)
+                self._runtime.respond(request["id"], result | {"unaffected": not run.is_affected})
             except Exception as unsendable:
                 logger.error("cannot send a handler's result: %s", unsendable)
                 self._runtime.respond(request["id"], to_result(None, unsendable))
 
-        self._runs[request["id"]] = asyncio.create_task(run())
-        self._runs[request["id"]].add_done_callback(respond)
+        run.task = asyncio.create_task(execute())
+        run.task.add_done_callback(respond)
 
 
 def _exit_at_second_interrupt() -> None:
@@ -417,9 +459,11 @@ def check_handler(handler: object) -> None:
         raise MeshError("invalid", _YIELDS)
 
 
-async def _call(handler: Callable[[Any], object], received: object) -> object:
+async def _call(handler: Callable[[Any], object], received: object, run: _Run) -> object:
     """Runs an async function, or a plain function in a thread."""
-    output = handler(received) if inspect.iscoroutinefunction(handler) else await _call_in_thread(handler, received)
+    output = (
+        handler(received) if inspect.iscoroutinefunction(handler) else await _call_in_thread(handler, received, run)
+    )
     # A lambda or a decorator can return work that has not started.
     while inspect.isawaitable(output):
         output = await output
@@ -428,7 +472,7 @@ async def _call(handler: Callable[[Any], object], received: object) -> object:
     return output
 
 
-async def _call_in_thread(handler: Callable[[Any], object], received: object) -> object:
+async def _call_in_thread(handler: Callable[[Any], object], received: object, run: _Run) -> object:
     thread = asyncio.wrap_future(_threads.submit(copy_context().run, handler, received))
     try:
         return await asyncio.shield(thread)
@@ -437,7 +481,10 @@ async def _call_in_thread(handler: Callable[[Any], object], received: object) ->
         while not thread.done():
             with suppress(asyncio.CancelledError, Exception):
                 await asyncio.shield(thread)
-        raise
+        if thread.exception() or inspect.isawaitable(thread.result()):
+            raise
+        run.is_affected = False
+        return thread.result()
 
 
 def _event_result(_: object, error: BaseException | None) -> Message:
@@ -479,8 +526,24 @@ def full_name(module: str, name: str) -> str:
     return name if name.startswith(f"{module}.") else f"{module}.{name}"
 
 
+def publish_params(
+    event: str, data: object, id: str | None, schema: str | None, headers: Mapping[str, str] | None
+) -> Message:
+    return {"event": event, "body": encode(data), "id": id, "schema": schema, "headers": headers}
+
+
+def request_params(tool: str, input: object, timeout: float, headers: Mapping[str, str] | None) -> Message:
+    if timeout is None:
+        raise MeshError("invalid", "a call needs a timeout")
+    return {"tool": tool, "body": encode(input), "timeoutMs": millis(timeout), "headers": headers}
+
+
 def millis(seconds: float | None) -> int | None:
-    return None if seconds is None else math.ceil(min(max(seconds * 1000, 0), 2**32 - 1))
+    if seconds is None:
+        return None
+    if not isinstance(seconds, int | float) or math.isnan(seconds):
+        raise MeshError("invalid", f"expected a duration as a number of seconds, but got {seconds!r}")
+    return math.ceil(min(max(seconds * 1000, 0), 2**32 - 1))
 
 
 @functools.cache

@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import json
 import math
+import re
 from collections.abc import Callable
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -34,9 +35,17 @@ def encode(value: object) -> str:
     if isinstance(value, RawJson):
         return value.text
     try:
-        return _ENCODER.encode(value)
-    except (TypeError, ValueError) as error:
+        text = _ENCODER.encode(value)
+        if _CONVERTED_KEY.search(text):
+            json.loads(text, object_pairs_hook=_refuse_repeated_key)
+        return text
+    except (TypeError, ValueError, RecursionError) as error:
         raise MeshError("invalid", f"cannot serialise the payload: {error}") from error
+
+
+def _refuse_repeated_key(members: list[tuple[str, object]]) -> None:
+    if len(dict(members)) < len(members):
+        raise ValueError('two keys of a dict have the same text, as 1 and "1" do')
 
 
 def _to_json(value: Any) -> object:
@@ -54,12 +63,14 @@ def _to_json(value: Any) -> object:
     raise TypeError(f"JSON has no {type(value).__name__}")
 
 
+# Matches a key that may have been a number, a bool or None.
+_CONVERTED_KEY = re.compile(r'"(?:[-\d][-+.e\d]*|true|false|null)":')
 _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_to_json)
 
 
 def decoder(annotation: Any, root: str) -> Callable[[str], Any]:
     """Returns a function that checks JSON text against a type. `root` starts the paths in its errors."""
-    if _is_pydantic(annotation):
+    if is_pydantic(annotation):
         validate = _pydantic(annotation)
         return lambda text: validate(text, root)
     known: dict[Any, Converter] = {}
@@ -80,7 +91,7 @@ def _converter(annotation: Any, known: dict[Any, Converter]) -> Converter:
     """`known` holds the converters of the scalars so far, and of the dataclasses, which may be recursive."""
     origin: Any = get_origin(annotation) or annotation
     arguments = get_args(annotation)
-    if _is_pydantic(annotation):
+    if is_pydantic(annotation):
         validate = _pydantic(annotation)
         return lambda value, path: validate(json.dumps(value), path)
     if origin in (Any, object):
@@ -193,18 +204,22 @@ def _dataclass(cls: Any, known: dict[Any, Converter]) -> Converter:
 
     known[cls] = convert
     hints = get_type_hints(cls, include_extras=True)
-    fields = [field for field in dataclasses.fields(cls) if field.init]
-    required = [field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING]
-    converters = {field.name: _converter(hints[field.name], known) for field in fields}
+    required = required_fields(cls)
+    converters = {field.name: _converter(hints[field.name], known) for field in dataclasses.fields(cls) if field.init}
     return convert
 
 
-def _is_pydantic(annotation: Any) -> bool:
+def required_fields(cls: Any) -> list[str]:
+    fields = dataclasses.fields(cls)
+    return [
+        field.name for field in fields if field.init and field.default is field.default_factory is dataclasses.MISSING
+    ]
+
+
+def is_pydantic(annotation: Any) -> bool:
     """Returns whether a type contains a pydantic model or constraint, as `list[Order]` may."""
     is_constraint = type(annotation).__module__.startswith("pydantic.")
-    return (
-        is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(_is_pydantic, get_args(annotation)))
-    )
+    return is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(is_pydantic, get_args(annotation)))
 
 
 @functools.lru_cache(maxsize=1024)

@@ -30,7 +30,15 @@ NEEDS_OWN_LOOP = "keep the event loop that connected running, or use a `Service`
 
 T = TypeVar("T")
 Message = dict[str, Any]
-_ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
+
+
+def _to_dict(value: object) -> dict[Any, Any]:
+    if isinstance(value, Mapping):
+        return dict(value)
+    raise TypeError(f"JSON has no {type(value).__name__}")
+
+
+_ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"), default=_to_dict)
 
 
 def find_program(env: Mapping[str, str]) -> str:
@@ -58,7 +66,10 @@ def request_line(request_id: int, method: str, params: Message) -> bytes:
 
 
 def _line(message: Message) -> bytes:
-    line = _ENCODER.encode(message).encode() + b"\n"
+    try:
+        line = _ENCODER.encode(message).encode() + b"\n"
+    except (TypeError, ValueError) as error:
+        raise MeshError("invalid", f"cannot serialise an argument: {error}") from error
     if len(line) > MAX_LINE_BYTES:
         raise TooLargeError("too_large", f"the message is larger than {MAX_LINE_BYTES} bytes")
     return line

@@ -1,22 +1,25 @@
 """A module that is declared in code, with handlers whose payloads are checked."""
 
 import asyncio
+import functools
 import inspect
 import os
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar, Unpack
 
-from ._blocking import BlockingClient, render_manifest
-from ._broker import Broker, Options, check_handler, open_broker, until_signal
+from ._blocking import RECONNECT_DELAY, BlockingClient, render_manifest
+from ._broker import Broker, Options, check_handler, check_options, logger, start_runtime, until_signal
 from ._errors import MeshError
-from ._payloads import decoder
+from ._payloads import decoder, encode
 from ._runtime import Message
+from ._schemas import json_schema
 from ._types import Context, Event, Published, Subscription, ToolCall
 
 Handler = TypeVar("Handler", bound=Callable[..., object])
+Step = Callable[[], Awaitable[None]]
 
 
 class Service:
@@ -30,14 +33,16 @@ class Service:
 
         stock.run()
 
-    An application with its own event loop uses `async with stock:` instead of `run`. Both fail like `connect`. With
-    `MESH_PRINT_MANIFEST=1`, they print the manifest and end the process.
+    An application with its own event loop uses `async with stock:` instead of `run`. Both fail like `connect`. A web
+    application uses `in_background`. With `MESH_PRINT_MANIFEST=1`, all three print the manifest and end the process.
 
     Args:
         version: The version in the manifest. A host restarts the module when it changes.
-        emits: The events that the service publishes, such as `reserved`.
+        emits: The events that the service publishes, such as `["reserved"]`. With `{"reserved": Reserved}`, the
+            manifest also describes their data. `publish` does not check it.
         calls: The tools that it calls, such as `shop.price`.
         delivery: The settings of a manifest's `[delivery]` table, such as `{"handler_timeout": "30s"}`.
+            `shutdown_timeout` is how long running handlers have to finish when the service stops. Default: "8s".
     """
 
     blocking: BlockingClient
@@ -48,13 +53,19 @@ class Service:
         name: str,
         *,
         version: str = "0.1.0",
-        emits: Sequence[str] = (),
+        emits: Sequence[str] | Mapping[str, object] = (),
         calls: Sequence[str] = (),
         delivery: Mapping[str, int | str] | None = None,
         **options: Unpack[Options],
     ) -> None:
+        check_options(options)
         self.name = name
         self.blocking = BlockingClient(self)
+        # What each type describes, the name of its event or tool, and the type.
+        self._types: list[tuple[str, str, object]] = []
+        if isinstance(emits, Mapping):
+            self._types = [("data", event, type) for event, type in emits.items() if type is not None]
+            emits = list(emits)
         self._declared = {"name": name, "version": version, "sdk": "mesh-python", "emits": emits, "calls": calls}
         self._delivery = dict(delivery or {})
         self._options = options
@@ -82,12 +93,18 @@ class Service:
         """Registers a tool, as `Broker.handle` does. The handler's docstring is the tool's description.
 
         The handler takes the input, the `ToolCall`, or both in that order. Input that differs from the parameter's
-        annotation fails the call with `MESH.BAD_REQUEST`.
+        annotation fails the call with `MESH.BAD_REQUEST`. The manifest describes the input and the output by their
+        annotations.
         """
 
         def register(handler: Handler) -> Handler:
             self._check_stopped()
             self._tools.append((tool, inspect.getdoc(handler) or tool, with_payload(handler, ToolCall)))
+            signature = inspect.signature(handler, eval_str=True)
+            input = next((it.annotation for it in signature.parameters.values()), Any)
+            for of, type in ("input", input), ("output", signature.return_annotation):
+                if type not in (signature.empty, Any, ToolCall, ToolCall | None):
+                    self._types.append((of, tool, type))
             return handler
 
         _check_name(tool)
@@ -108,28 +125,73 @@ class Service:
         *,
         id: str | None = None,
         schema: str | None = None,
+        headers: Mapping[str, str] | None = None,
         context: Context | None = None,
     ) -> Coroutine[Any, Any, Published]:
         """Publishes one of `emits`. Await it, or use `blocking`. See `Broker.publish`."""
-        return self._async_broker().publish(event, data, id=id, schema=schema, context=context)
+        return self._async_broker().publish(event, data, id=id, schema=schema, headers=headers, context=context)
 
     def request(
-        self, tool: str, input: object, *, timeout: float = 30, context: Context | None = None
+        self,
+        tool: str,
+        input: object,
+        *,
+        timeout: float = 30,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Calls one of `calls`. Await it, or use `blocking`. See `Broker.request`."""
-        return self._async_broker().request(tool, input, timeout=timeout, context=context)
+        return self._async_broker().request(tool, input, timeout=timeout, headers=headers, context=context)
 
     def manifest(self) -> str:
-        """Returns the text of the manifest file. It raises `MeshError` if a name or a setting is invalid."""
-        return render_manifest(self._declaration(), self._options)
+        """Returns the text of the manifest file. It raises `MeshError` if a name or a setting is invalid.
 
-    def run(self, timeout: float = 8) -> None:
-        """Runs the service until SIGTERM or Ctrl-C. Its handlers then have `timeout` seconds to finish.
-
-        Another Ctrl-C ends the process at once.
+        A type that cannot be described in the manifest is omitted, with a warning.
         """
+        schemas = []
+        for of, name, type in self._types:
+            try:
+                if schema := json_schema(type, "validation" if of == "input" else "serialization"):
+                    schemas.append({"of": of, "name": name, "text": encode(schema)})
+            except Exception as error:
+                logger.warning("omitting a schema of %s: %s", name, error)
+        return render_manifest({"service": self._declaration(), "schemas": schemas}, self._options)
+
+    def run(self) -> None:
+        """Runs the service until SIGTERM or Ctrl-C, and closes it. Another Ctrl-C ends the process at once."""
         with suppress(asyncio.CancelledError, KeyboardInterrupt):
-            asyncio.run(self._run(timeout))
+            asyncio.run(self._run())
+
+    @asynccontextmanager
+    async def in_background(self) -> AsyncIterator[Self]:
+        """Like `async with service:`, but does not wait for the broker, so that a web server can serve its other pages.
+
+            async with shop.in_background():
+                ...
+
+        Until the service has connected, it is unhealthy, and a publish or a call waits up to its timeout. A refused
+        credential is logged, and tried again every 5 s.
+
+        Raises:
+            MeshError: `mesh` is missing, or a name or a setting is invalid.
+        """
+        if self._is_in_test_mesh:
+            yield self
+            return
+        steps = await self._prepare(in_memory=False)
+        try:
+            # This finds the mistakes that no retry can cure.
+            await self.broker._runtime.request("manifest", {"service": self._declaration()})
+            self.broker.module = self.name
+            starting = asyncio.create_task(self._retry_each(steps))
+            try:
+                # The first step must be sent before any publish.
+                await asyncio.sleep(0)
+                yield self
+            finally:
+                starting.cancel()
+        finally:
+            await self._stop()
 
     async def __aenter__(self) -> Self:
         # A test client may run the application's lifespan while `TestMesh` is running the service.
@@ -142,32 +204,52 @@ class Service:
         if not self._is_in_test_mesh:
             await self._stop()
 
-    async def _run(self, timeout: float) -> None:
+    async def _run(self) -> None:
         # This ends the wait for the broker. `Broker.run` then takes the signal over.
         if sys.platform != "win32" and (task := asyncio.current_task()):
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         await self._start()
         try:
-            await self.broker.run(timeout)
+            await self.broker.run()
         finally:
             await self._stop()
 
-    async def _start(self, in_memory: bool = False) -> None:
+    async def _prepare(self, in_memory: bool) -> list[Step]:
+        """Starts the runtime, and returns the steps that connect and register the handlers."""
         self._check_stopped()
         self._print_manifest_if_asked()
-        options: Options = self._options | {"endpoints": None} if in_memory else self._options
-        self._broker = await open_broker({"service": self._declaration(), "inMemory": in_memory}, **options)
+        broker = self._broker = await start_runtime(self._options | {"endpoints": None} if in_memory else self._options)
+        steps: list[Step] = [lambda: broker._initialize({"service": self._declaration(), "inMemory": in_memory})]
+        steps += [functools.partial(broker.handle, name, handler) for name, _, handler in self._tools]
+        # Events come last, because subscribing starts their delivery.
+        if self._subscriptions:
+            steps.append(lambda: broker.subscribe_all(self._subscriptions))
+        return steps
+
+    async def _start(self, in_memory: bool = False) -> None:
+        steps = await self._prepare(in_memory)
         try:
-            for name, _, handler in self._tools:
-                await self._broker.handle(name, handler)
-            # Events come last, because subscribing starts their delivery.
-            if self._subscriptions:
-                await self._broker.subscribe_all(self._subscriptions)
+            for step in steps:
+                await step()
         except BaseException:
             await self._stop(0)
             raise
 
-    async def _stop(self, timeout: float = 8) -> None:
+    async def _retry_each(self, steps: list[Step]) -> None:
+        logged = None
+        while steps:
+            try:
+                await steps[0]()
+                del steps[0]
+            except MeshError as error:
+                if error.kind in ("closed", "runtime"):
+                    return
+                if str(error) != logged:
+                    logged = str(error)
+                    logger.error("%s has not started, and tries again: %s", self.name, error)
+                await asyncio.sleep(RECONNECT_DELAY)
+
+    async def _stop(self, timeout: float | None = None) -> None:
         try:
             await self.broker.close(timeout)
         finally:

@@ -1,8 +1,8 @@
 """Records spans if the OpenTelemetry API is installed. Their names are those of the Rust SDK."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import cast
+from typing import Any
 
 from ._errors import MeshError
 from ._types import Context
@@ -26,19 +26,23 @@ _OPERATIONS = {
 
 def span(
     operation: str, name: str, parent: Context | None, inherited: Context, id: str | None = None
-) -> AbstractContextManager[Context]:
-    """Runs an operation on the event or tool `name` in a span, and yields the context to send.
+) -> AbstractContextManager[dict[str, Any]]:
+    """Runs an operation on the event or tool `name` in a span, and yields the parameters `context` and `span`.
 
     The span continues the trace in `parent`, or the active one if `parent` has none.
     """
-    context = inherited | parent if parent else inherited
-    return _span(_tracer, operation, name, parent or {}, context, id) if _tracer else nullcontext(context)
+    parent = parent or {}
+    if not isinstance(parent, Mapping):
+        raise MeshError("invalid", "the context is not a dict")
+    # A `tracestate` belongs to its own `traceparent`.
+    context = {**inherited, **({"tracestate": None} if "traceparent" in parent else {}), **parent}
+    return _span(_tracer, operation, name, parent, context, id) if _tracer else nullcontext({"context": context})
 
 
 @contextmanager
 def _span(
-    tracer: "trace.Tracer", operation: str, name: str, parent: Context, context: Context, id: str | None
-) -> Iterator[Context]:
+    tracer: "trace.Tracer", operation: str, name: str, parent: Context, context: Mapping[str, object], id: str | None
+) -> Iterator[dict[str, Any]]:
     kind, operation_type, prefix = _OPERATIONS[operation]
     subject = f"{prefix}.{name}"
     attributes = {
@@ -49,13 +53,11 @@ def _span(
     } | ({"messaging.message.id": id} if id else {})
     # A handler's task has inherited whatever span was active when the module connected.
     base = active.Context() if operation_type == "process" else active.get_current()
-    base = propagate.extract({key: value for key, value in parent.items() if value}, base)
+    base = _extract(parent, base)
     current = tracer.start_span(f"{operation} {subject}", base, trace.SpanKind[kind], attributes)
     token = active.attach(trace.set_span_in_context(current, base))
     try:
-        headers: dict[str, str] = {}
-        propagate.inject(headers)
-        yield cast(Context, context | headers)
+        yield {"context": context, "span": _headers(parent, context) if operation_type == "send" else None}
     except BaseException as error:
         # The message could contain the payload.
         current.set_attribute("error.type", error.kind if isinstance(error, MeshError) else type(error).__name__)
@@ -64,3 +66,22 @@ def _span(
     finally:
         active.detach(token)
         current.end()
+
+
+def _headers(parent: Context, context: Mapping[str, object]) -> dict[str, str]:
+    """Returns the headers of the active span, apart from those that the caller has given."""
+    headers = _inject(None)
+    # A propagator rewrites baggage, and drops what it cannot parse. It is used only for its own changes.
+    if "baggage" in headers and headers["baggage"] == _inject(_extract(context, active.Context())).get("baggage"):
+        del headers["baggage"]
+    return {name: value for name, value in headers.items() if name == "traceparent" or name not in parent}
+
+
+def _extract(context: Mapping[str, object], base: "active.Context") -> "active.Context":
+    return propagate.extract({name: value for name, value in context.items() if isinstance(value, str)}, base)
+
+
+def _inject(context: "active.Context | None") -> dict[str, str]:
+    headers: dict[str, str] = {}
+    propagate.inject(headers, context)
+    return headers

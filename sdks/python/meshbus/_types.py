@@ -8,7 +8,10 @@ from typing import Any, TypedDict
 
 
 class Context(TypedDict, total=False):
-    """The cause and the W3C trace context that a handler's publishes and requests inherit."""
+    """The cause and the W3C trace context that a handler's publishes and requests inherit.
+
+    None removes an inherited value. An invalid one is refused, so percent-encode the values in `baggage`.
+    """
 
     causationId: str | None
     traceparent: str | None
@@ -49,6 +52,8 @@ class Event:
     """Whether the event is a replayed dead letter."""
     interrupted: bool
     """Whether an earlier run was cut short by a crash or a shutdown. It may have had effects."""
+    headers: dict[str, str]
+    """The emitter's own headers, such as `x-tenant`. Their names are in lowercase."""
     context: Context
 
     @cached_property
@@ -67,6 +72,8 @@ class ToolCall:
     """The caller, such as `module shop on n1`, if the broker authenticates it."""
     timeout: float | None
     """The remainder of the caller's timeout, in seconds."""
+    headers: dict[str, str]
+    """The caller's own headers, such as `x-tenant`. Their names are in lowercase."""
     context: Context
 
     @cached_property

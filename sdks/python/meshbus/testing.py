@@ -1,14 +1,13 @@
 """Tests a `Service` on an in-memory broker, with the retries and dead letters of production."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
-from ._broker import build, millis
-from ._payloads import encode
+from ._broker import build, millis, publish_params, request_params
 from ._service import Service, with_payload
-from ._types import Published, ToolCall
+from ._types import Context, Published, ToolCall
 
 __all__ = ["DeadLetter", "History", "TestMesh"]
 
@@ -61,13 +60,31 @@ class TestMesh:
         self._service._is_in_test_mesh = False
         await self._service._stop(0)
 
-    async def publish(self, event: str, data: object, *, id: str | None = None) -> Published:
+    async def publish(
+        self,
+        event: str,
+        data: object,
+        *,
+        id: str | None = None,
+        schema: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
+    ) -> Published:
         """Publishes an event that the service handles, such as `shop.order.placed`, as the module in its name."""
-        return build(Published, await self._send("test.publish", event=event, body=encode(data), id=id))
+        params = publish_params(event, data, id, schema, headers)
+        return build(Published, await self._send("test.publish", **params, context=context))
 
-    async def request(self, tool: str, input: object, *, timeout: float = 30) -> Any:
+    async def request(
+        self,
+        tool: str,
+        input: object,
+        *,
+        timeout: float = 30,
+        headers: Mapping[str, str] | None = None,
+        context: Context | None = None,
+    ) -> Any:
         """Calls one of the service's tools. It fails like `Broker.request`."""
-        reply = await self._send("test.request", tool=tool, body=encode(input), timeoutMs=millis(timeout))
+        reply = await self._send("test.request", **request_params(tool, input, timeout, headers), context=context)
         return json.loads(reply["body"])
 
     async def fake(self, tool: str, handler: Callable[..., object]) -> None:

@@ -13,10 +13,13 @@ import sys
 import threading
 import time
 import unittest
+import unittest.mock
 import urllib.error
 import urllib.request
 import uuid
+from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from meshbus import (
@@ -91,7 +94,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             return raised.exception.failure
 
         broker, peer = await self.start()
-        for data in [float("nan"), {1}, "\ud800"]:
+        for data in [{1}, "\ud800"]:
             with self.assertRaises(MeshError) as raised:
                 await broker.publish("a", data)
             self.assertEqual(raised.exception.kind, "invalid")
@@ -136,6 +139,58 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
         _, second, third = [await asyncio.wait_for(starts.get(), 60) for _ in range(3)]
         self.assertGreaterEqual(third - second, 0.5)
 
+    async def test_cancelled_handler_that_returns_has_succeeded_unless_it_could_have_noticed(self) -> None:
+        broker, peer = await self.start()
+        running = asyncio.Semaphore(0)
+        cancelled = threading.Event()
+        loop = asyncio.get_running_loop()
+
+        async def swallow() -> None:
+            running.release()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Future()
+            # The other cancellations arrive before this response.
+            await peer.health()
+            cancelled.set()
+
+        def tool(call: ToolCall) -> Awaitable[None] | None:
+            if call.input == "async":
+                return swallow()
+            loop.call_soon_threadsafe(running.release)
+            cancelled.wait(60)
+            asyncio.run(peer.publish("b", None))
+            return loop.create_future() if call.input == "unfinished" else None
+
+        await peer.handle("t", tool)
+        calls = [broker.request(f"{peer.module}.t", input) for input in ["plain", "async", "unfinished"]]
+        results = asyncio.gather(*calls, return_exceptions=True)
+        for _ in calls:
+            await running.acquire()
+        await peer.close(0)
+        self.assertEqual([type(it) for it in await results], [type(None), ToolFailedError, ToolFailedError])
+
+    async def test_service_in_the_background_is_unhealthy_and_waits_until_a_retry_has_connected_it(self) -> None:
+        # The runtime does not wait by itself for a store that it cannot create.
+        blocked = Path(f"m{uuid.uuid4()}")
+        blocked.touch()
+        shop = Service(blocked.name, emits=["a"], calls=["b.c"], env={"MESH_STATE": blocked.name}, publish_timeout=60)
+        shop.serve("t")(lambda: 1)
+        self.enterContext(unittest.mock.patch("meshbus._service.RECONNECT_DELAY", 0.05))
+        log = self.enterContext(self.assertLogs("meshbus"))
+        async with asyncio.timeout(60), shop.in_background():
+            published = asyncio.create_task(shop.publish("a", 1))
+            with self.assertRaises(TimedOutError):
+                await shop.request("b.c", None, timeout=0.05)
+            self.assertFalse((await shop.broker.health()).healthy)
+            while not log.output:
+                await asyncio.sleep(0.01)
+            blocked.unlink()
+            await published
+            while not (await shop.broker.health()).healthy:
+                await asyncio.sleep(0.01)
+        with self.assertRaisesRegex(MeshError, "module name"):
+            await Service("Shop!").in_background().__aenter__()
+
     async def test_plain_function_is_not_retried_before_its_thread_returns(self) -> None:
         broker, _ = await self.start("handler_timeout = '100ms'\ninitial_delay = '1ms'")
         steps = queue.Queue[str]()
@@ -149,6 +204,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
                 time.sleep(1)
                 asyncio.run(broker.health())
                 steps.put("end")
+                raise RuntimeError("too late")
 
         await broker.subscribe(f"{broker.module}.a", handle)
         await broker.publish("a", None)

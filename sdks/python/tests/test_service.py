@@ -2,7 +2,9 @@
 
 import asyncio
 import functools
+import json
 import re
+import tomllib
 import unittest
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -129,6 +131,32 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
         with self.assertRaisesRegex(MeshError, "expected a sequence"):
             Service("stock", emits="reserved").manifest()
 
+    def test_manifest_has_the_schemas_that_can_be_described(self) -> None:
+        class Tree(BaseModel):
+            lines: list[Line]
+            parent: "Tree | None"
+
+        stock = Service("stock", emits={"reserved": Line, "gone": None, "counted": set[int]})
+
+        @stock.serve("count")
+        def count(order: Order) -> int:
+            return 1
+
+        @stock.serve("prune")
+        def prune(tree: Tree) -> None: ...
+
+        with self.assertLogs("meshbus") as log:
+            manifest = tomllib.loads(stock.manifest())
+        self.assertRegex(log.output[0], "omitting a schema of counted")
+        self.assertEqual(list(json.loads(manifest["schemas"]["reserved"])["properties"]), ["unitPrice"])
+        order, tree = (json.loads(tool["input"]) for tool in manifest["tools"])
+        self.assertEqual(order["required"], ["id"])
+        self.assertEqual(order["properties"]["colour"], {"enum": ["red"]})
+        self.assertEqual(order["properties"]["replaces"], {"anyOf": [{"$ref": "#"}, {"type": "null"}]})
+        self.assertEqual(order["properties"]["lines"]["items"], {"$ref": "#/properties/lines/$defs/Line"})
+        self.assertEqual(list(tree["properties"]), ["lines", "parent"])
+        self.assertEqual(json.loads(manifest["tools"][0]["output"]), {"type": "integer"})
+
     async def test_wrong_payload_is_undecodable_or_a_refused_call(self) -> None:
         stock = Service("stock", emits=["reserved"])
 
@@ -217,7 +245,12 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
         shop = Service("shop", emits=["placed"])
         with self.assertRaisesRegex(MeshError, "is not running"):
             await shop.publish("placed", 1)
+        typo: Any = {"publish_timout": 1}
+        with self.assertRaisesRegex(MeshError, "unknown option `publish_timout`"):
+            Service("shop", **typo)
         async with TestMesh(shop):
+            with self.assertRaisesRegex(MeshError, "unknown field `publish_timout`"):
+                await shop.publish("placed", 1, context=typo)
             with self.assertRaisesRegex(MeshError, "would stop the service's event loop"):
                 shop.blocking.publish("placed", 1)
             with self.assertRaisesRegex(MeshError, "is not async"):

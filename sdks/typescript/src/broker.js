@@ -3,38 +3,36 @@
 "use strict";
 
 const { AsyncLocalStorage } = require("node:async_hooks");
-const { setMaxListeners } = require("node:events");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { fileURLToPath } = require("node:url");
 const { types } = require("node:util");
 
 const { MeshError, Reject, Retry, ToolFailure, Undecodable } = require("./errors.js");
-const { MAX_TIMER_MS, Runtime, Window, withCallerStack } = require("./runtime.js");
+const { decode, encode } = require("./json.js");
+const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
+const { Run } = require("./run.js");
+const { Runtime, Window, withCallerStack } = require("./runtime.js");
 const { inSpan } = require("./tracing.js");
 
 /** @import * as api from "../index.js" */
-/** @typedef {{ context: api.Context, controller: AbortController, isFinished: boolean }} Run */
 
-const PROTOCOL = 2;
+const PROTOCOL = 3;
 const DEFAULT_GRACE_MS = 10_000;
 const DEFAULT_REQUEST_MS = 30_000;
-const DEFAULT_CLOSE_MS = 8000;
 /** A wrapper such as `npm start` may pass on a Ctrl-C that this process has also received, within this time. */
 const REPEATED_SIGNAL_MS = 500;
 const MAX_ERROR_LENGTH = 4096;
 const YIELDS = "a handler cannot be a generator, because its code would never run; return a value instead";
 
-class RawJson {
-  /** @param {string} text */
-  constructor(text) {
-    this.text = text;
-  }
-}
-
 /** @type {typeof api.connect} */
-async function connect(manifest, options = {}) {
-  const broker = new Broker(options);
-  await broker.initialize({ manifest: manifest instanceof URL ? fileURLToPath(manifest) : manifest });
+async function connect(manifest, options) {
+  const broker = new Broker(checkOptions(options, CONNECT_OPTIONS));
+  try {
+    await broker.initialize({ manifest: manifest instanceof URL ? fileURLToPath(manifest) : manifest });
+  } catch (error) {
+    await broker.runtime.end();
+    throw error;
+  }
   return broker;
 }
 
@@ -42,7 +40,7 @@ async function connect(manifest, options = {}) {
 class Broker {
   node = "";
   module = "";
-  closed = Promise.resolve();
+  closed;
   runtime;
 
   #options;
@@ -58,41 +56,36 @@ class Broker {
   #unconfirmed = new Set();
   /** @type {Promise<void> | undefined} */
   #closing;
+  /** From the manifest. Until the broker has connected, there is nothing to wait for. */
+  #shutdownTimeoutMs = 0;
 
   /** @param {api.ConnectOptions} options */
   constructor(options) {
-    this.#options = options;
+    this.#options = { ...options, graceMs: options.graceMs ?? DEFAULT_GRACE_MS };
     this.runtime = new Runtime({ ...process.env, ...options.env }, (message) => this.#receive(message));
-  }
-
-  /** @param {object} source The parameters that give the manifest. */
-  async initialize(source) {
-    const { wait, concurrency, endpoints, publishTimeoutMs, graceMs = DEFAULT_GRACE_MS } = this.#options;
-    const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
-    const params = { protocol: PROTOCOL, processId: process.pid, wait, concurrency, endpoints, ...source, ...timeouts };
-    try {
-      const identity = await this.runtime.request("initialize", params);
-      this.node = identity.node;
-      this.module = identity.module;
-    } catch (error) {
-      await this.runtime.end();
-      throw error;
-    }
     this.closed = this.runtime.exited.then((reason) => {
-      if (reason.kind === "closed") return;
-      // The broker redelivers the events of the running handlers.
-      for (const run of this.#runs.values()) run.controller.abort(reason);
-      setTimeout(
-        () => this.#runs.size > 0 && exit(`${reason.message}, and a handler has not stopped`),
-        graceMs,
-      ).unref();
+      // A failure to start is reported to the caller that is waiting for it.
+      if (reason.kind === "closed" || this.module === "") return;
+      this.#exitUnlessHandled(reason);
       throw reason;
     });
   }
 
+  /** @param {object} source The parameters that give the manifest. */
+  async initialize(source) {
+    const { wait, concurrency, endpoints, publishTimeoutMs, graceMs } = this.#options;
+    const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
+    const params = { protocol: PROTOCOL, processId: process.pid, wait, concurrency, endpoints, ...source, ...timeouts };
+    const result = await this.runtime.request("initialize", params);
+    this.node = result.node;
+    this.module = result.module;
+    this.#shutdownTimeoutMs = result.shutdownTimeoutMs;
+  }
+
   /** @type {api.Broker["publish"]} */
-  async publish(event, data, { id, schema, context } = {}) {
-    const params = { event, body: encode(data), id, schema };
+  async publish(event, data, options) {
+    const { id, schema, headers, context } = checkOptions(options, PUBLISH_OPTIONS);
+    const params = { event, body: encode(data), id, schema, headers };
     const confirmed = this.#send("publish", this.#fullName(event), () => params, context);
     this.#unconfirmed.add(confirmed);
     try {
@@ -103,13 +96,14 @@ class Broker {
   }
 
   /** @type {api.Broker["subscribe"]} */
-  subscribe(pattern, handler, options) {
-    return this.subscribeAll([{ ...options, pattern, handler }]);
+  async subscribe(pattern, handler, options) {
+    await this.subscribeAll([{ ...checkOptions(options, ["orderedBy"]), pattern, handler }]);
   }
 
   /** @type {api.Broker["subscribeAll"]} */
   async subscribeAll(all) {
-    const subscriptions = all.map(({ pattern, orderedBy, handler }) => {
+    const subscriptions = all.map(({ handler, ...subscription }) => {
+      const { pattern = "", orderedBy } = checkOptions(subscription, ["pattern", "orderedBy"]);
       return { pattern, orderedBy, handler: this.register(handler, pattern) };
     });
     await this.runtime.request("subscribe", { subscriptions });
@@ -117,13 +111,14 @@ class Broker {
 
   /** @type {api.Broker["request"]} */
   async request(tool, input, options) {
-    return JSON.parse(await this.requestJson(tool, input, options));
+    return decode(await this.requestJson(tool, input, options));
   }
 
   /** @type {api.Broker["requestJson"]} */
-  async requestJson(tool, input, { timeoutMs = DEFAULT_REQUEST_MS, context } = {}) {
+  async requestJson(tool, input, options) {
+    const { timeoutMs = DEFAULT_REQUEST_MS, headers, context } = checkOptions(options, REQUEST_OPTIONS);
     const body = encode(input);
-    const params = (waitedMs = 0) => ({ tool, body, timeoutMs: millis(timeoutMs - waitedMs) });
+    const params = (waitedMs = 0) => ({ tool, body, headers, timeoutMs: millis(timeoutMs - waitedMs) });
     return (await this.#send("request", tool, params, context, timeoutMs)).body;
   }
 
@@ -136,9 +131,9 @@ class Broker {
     return this.runtime.request("health", {});
   }
 
-  /** @type {api.Broker["run"]} */
-  async run(options) {
-    const stopListening = onSignal(() => void this.close(options));
+  /** @param {never[]} options */
+  async run(...options) {
+    const stopListening = onSignal(options, () => void this.close());
     try {
       await this.closed;
     } finally {
@@ -147,19 +142,20 @@ class Broker {
   }
 
   /** @type {api.Broker["close"]} */
-  async close({ timeoutMs = DEFAULT_CLOSE_MS } = {}) {
+  async close(options) {
+    const { timeoutMs = this.#shutdownTimeoutMs } = checkOptions(options, ["timeoutMs"]);
     this.#closing ??= (async () => {
       // Publishes that have been started get their share of the timeout first.
       const start = performance.now();
-      const expired = sleep(Math.min(timeoutMs, MAX_TIMER_MS), null, { ref: false });
+      const expired = sleep(millis(timeoutMs), null, { ref: false });
       await Promise.race([Promise.allSettled(this.#unconfirmed), expired]);
       const remainingMs = millis(timeoutMs - (performance.now() - start));
-      // This fails only if the runtime has died, which `closed` reports.
+      // This fails only if the runtime has not connected, or has died, which `closed` reports.
       await this.runtime.request("close", { timeoutMs: remainingMs }).catch(() => {});
       await this.runtime.end();
     })();
     // Closing waits for the handlers, so a handler cannot wait for it.
-    if (this.#activeSignal() === undefined) await this.#closing;
+    if (this.#activeRun() === undefined) await this.#closing;
   }
 
   /**
@@ -176,10 +172,28 @@ class Broker {
     return name.startsWith(`${this.module}.`) ? name : `${this.module}.${name}`;
   }
 
-  /** Returns the signal of the calling handler. A timer that it has left behind has none. */
-  #activeSignal() {
+  /** Returns the run of the calling handler. A timer that it has left behind has none. */
+  #activeRun() {
     const run = this.#currentRun.getStore();
-    return run && !run.isFinished ? run.controller.signal : undefined;
+    return run?.isFinished ? undefined : run;
+  }
+
+  /**
+   * Keeps a process whose runtime has died from running on, unable to send or receive anything.
+   *
+   * @param {MeshError} reason
+   */
+  #exitUnlessHandled(reason) {
+    // The broker redelivers the events of the running handlers.
+    for (const run of this.#runs.values()) run.cancel(reason);
+    // The rejection of `closed` would end the process by itself, unless the application has a listener that logs it.
+    const exitIfUnhandled = (/** @type {unknown} */ error) => error === reason && exit(reason.message);
+    process.on("unhandledRejection", exitIfUnhandled);
+    setImmediate(() => process.off("unhandledRejection", exitIfUnhandled));
+    setTimeout(() => {
+      if (this.#runs.size > 0) exit(`${reason.message}, and a handler has not stopped`);
+      if (this.#closing === undefined) exit(reason.message);
+    }, millis(this.#options.graceMs)).unref();
   }
 
   /**
@@ -193,14 +207,15 @@ class Broker {
    */
   #send(method, name, params, explicit, maxWaitMs) {
     const inherited = this.#currentRun.getStore()?.context;
-    const signal = this.#activeSignal();
-    const response = inSpan(method, { name, parent: explicit }, (trace) => {
-      const context = { ...inherited, ...explicit, ...trace };
-      const sent = this.#windows[method].send(maxWaitMs, (waitedMs) => {
-        signal?.throwIfAborted();
-        return this.runtime.request(method, { ...params(waitedMs), context });
-      });
-      return untilAborted(sent, signal);
+    const run = this.#activeRun();
+    const response = inSpan(method, { name, parent: explicit, inherited }, (context) => {
+      /** @param {AbortSignal} [signal] */
+      const send = (signal) =>
+        this.#windows[method].send(maxWaitMs, (waitedMs) => {
+          signal?.throwIfAborted();
+          return this.runtime.request(method, { ...params(waitedMs), ...context });
+        });
+      return run ? run.untilCancelled(send) : send();
     });
     return withCallerStack(response);
   }
@@ -213,7 +228,7 @@ class Broker {
       case "call":
         return void this.#runHandler(id, params, "input", (output) => ({ body: encode(output) }), toolFailure);
       case "cancel":
-        return this.#runs.get(params.id)?.controller.abort();
+        return this.#runs.get(params.id)?.cancel();
       case "exit":
         return exit(params.message);
     }
@@ -228,26 +243,31 @@ class Broker {
    * @param {(output: unknown) => object} onSuccess
    * @param {(error: unknown) => object} onFailure
    */
-  async #runHandler(id, { handler, body, ...received }, payload, onSuccess, onFailure) {
-    const run = { context: received.context, controller: new AbortController(), isFinished: false };
+  async #runHandler(id, { handler, body, ...metadata }, payload, onSuccess, onFailure) {
+    const run = new Run(metadata.context);
+    const received = {
+      ...metadata,
+      json: body,
+      get signal() {
+        return run.shareSignal();
+      },
+    };
     const { handler: handle, name: registered } = this.#handlers[handler];
     const isEvent = payload === "data";
     const name = isEvent ? `${received.module}.${received.name}` : registered;
     this.#runs.set(id, run);
     try {
-      received[payload] = JSON.parse(body);
-      received.json = body;
-      received.signal = run.controller.signal;
+      received[payload] = decode(body);
       const message = { name, parent: run.context, id: received.id };
       const output = await inSpan(isEvent ? "process" : "handle", message, () =>
         this.#currentRun.run(run, handle, received),
       );
       // A wrapper hides a generator function from `checkHandler`.
       if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
-      this.runtime.respond(id, onSuccess(output));
+      this.runtime.respond(id, { ...onSuccess(output), unaffected: run.isUnaffected });
     } catch (error) {
       const isDeliberate = [Reject, Retry, ToolFailure, Undecodable].some((kind) => error instanceof kind);
-      if (!isDeliberate && !run.controller.signal.aborted) {
+      if (!isDeliberate && !run.isCancelled) {
         const event = `the event ${name} with ID ${JSON.stringify(received.id)}, attempt ${received.attempt}`;
         console.error("mesh: the handler failed for %s:", isEvent ? event : `a call of ${name}`, error);
       }
@@ -266,9 +286,11 @@ class Broker {
 /**
  * Calls `close` at SIGTERM or Ctrl-C, and exits at a further Ctrl-C. Returns the function that undoes this.
  *
+ * @param {unknown[]} options The arguments of `run`, which takes none.
  * @param {() => void} close
  */
-function onSignal(close) {
+function onSignal(options, close) {
+  if (options.length > 0) throw new MeshError("invalid", "`run` has no options; set `shutdown_timeout` in `delivery`");
   let firstMs = Infinity;
   const listener = (/** @type {NodeJS.Signals} */ signal) => {
     firstMs = Math.min(firstMs, performance.now());
@@ -320,58 +342,6 @@ function describe(error) {
 }
 
 /**
- * Serialises a payload. Unlike `JSON.stringify`, it refuses to turn NaN into `null`, or a promise or
- * a collection into `{}`.
- *
- * @param {unknown} value
- */
-function encode(value) {
-  if (value instanceof RawJson) return value.text;
-  try {
-    const json = JSON.stringify(value ?? null);
-    // A replacer is slow, so it is used only if there is a `null` or a `{}` to explain.
-    return json.includes("null") || json.includes("{}") ? JSON.stringify(value ?? null, refuseLoss) : json;
-  } catch (error) {
-    throw new MeshError("invalid", `cannot serialise the payload: ${describe(error)}`);
-  }
-}
-
-/** @type {(key: string, value: unknown) => unknown} */
-function refuseLoss(_, value) {
-  if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`JSON has no ${value}`);
-  if (value instanceof Promise) throw new Error("it contains a promise; await that first");
-  if (value instanceof Map || value instanceof Set) throw new Error(`JSON has no ${value.constructor.name}`);
-  return value;
-}
-
-/**
- * Rounds a duration up to an integer that the runtime accepts.
- *
- * @param {number | undefined} duration
- */
-function millis(duration) {
-  return duration === undefined ? undefined : Math.ceil(Math.min(Math.max(duration, 0), MAX_TIMER_MS));
-}
-
-/**
- * @template T
- * @param {Promise<T>} promise
- * @param {AbortSignal | undefined} signal
- * @returns {Promise<T>}
- */
-function untilAborted(promise, signal) {
-  if (signal === undefined) return promise;
-  return new Promise((resolve, reject) => {
-    const abort = () => reject(signal.reason);
-    if (signal.aborted) abort();
-    // A handler may have any number of requests in flight.
-    setMaxListeners(0, signal);
-    signal.addEventListener("abort", abort);
-    promise.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
-  });
-}
-
-/**
  * Ends the process, which is the only way to stop a handler that ignores its signal.
  *
  * @param {string} reason
@@ -381,4 +351,4 @@ function exit(reason) {
   process.exit(1);
 }
 
-module.exports = { Broker, checkHandler, connect, encode, millis, onSignal, RawJson, untilAborted };
+module.exports = { Broker, checkHandler, connect, onSignal };

@@ -2,8 +2,9 @@
 
 "use strict";
 
-const { connect, RawJson } = require("./broker.js");
+const { connect } = require("./broker.js");
 const { MeshError, Reject, Retry, ToolFailure } = require("./errors.js");
+const { RawJson } = require("./json.js");
 const { Service, TestMesh } = require("./service.js");
 
 module.exports = { connect, MeshError, RawJson, Reject, Retry, Service, TestMesh, ToolFailure };

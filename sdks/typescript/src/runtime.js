@@ -6,10 +6,10 @@ const { spawn } = require("node:child_process");
 const { createRequire } = require("node:module");
 
 const { MeshError, ToolFailure } = require("./errors.js");
+const { decode } = require("./json.js");
+const { millis } = require("./options.js");
 
 const MAX_LINE_BYTES = 8 << 20;
-/** Node.js fires a longer timer at once. */
-const MAX_TIMER_MS = 2 ** 31 - 1;
 
 const BINARY_PACKAGE = `@meshbus/cli-${process.platform}-${process.arch}`;
 const INSTALL = ["linux", "darwin"].includes(process.platform)
@@ -153,7 +153,8 @@ class Runtime {
     this.#pending.delete(id);
     if (error === undefined) return caller?.resolve(result);
     const { kind, failure } = error.data;
-    const cause = failure && new ToolFailure(failure.code, failure.message, JSON.parse(failure.details) ?? undefined);
+    const details = failure?.details ? decode(failure.details) : undefined;
+    const cause = failure && new ToolFailure(failure.code, failure.message, details);
     caller?.reject(new MeshError(kind, error.message, cause));
   }
 }
@@ -209,7 +210,7 @@ class Window {
         this.#waiting.delete(place);
         reject(new MeshError("timed_out", "the call timed out while it waited for earlier calls"));
       };
-      const timer = maxWaitMs === undefined ? undefined : setTimeout(giveUp, Math.min(maxWaitMs, MAX_TIMER_MS));
+      const timer = maxWaitMs === undefined ? undefined : setTimeout(giveUp, millis(maxWaitMs));
       this.#waiting.set(place, () => {
         clearTimeout(timer);
         resolve(performance.now() - start);
@@ -228,4 +229,4 @@ class Window {
   }
 }
 
-module.exports = { MAX_TIMER_MS, Runtime, Window, withCallerStack };
+module.exports = { Runtime, Window, withCallerStack };

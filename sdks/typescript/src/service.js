@@ -2,11 +2,19 @@
 
 "use strict";
 
-const { Broker, checkHandler, encode, millis, onSignal, untilAborted } = require("./broker.js");
+const { setTimeout: sleep } = require("node:timers/promises");
+
+const { Broker, checkHandler, onSignal } = require("./broker.js");
 const { MeshError, Undecodable } = require("./errors.js");
+const { decode, encode } = require("./json.js");
+const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
+const { untilAborted } = require("./run.js");
 const { Runtime } = require("./runtime.js");
 
 /** @import * as api from "../index.js" */
+
+const RECONNECT_DELAY_MS = 5000;
+const SERVE_OPTIONS = ["description", "output"];
 
 /** @type {(service: Service) => Promise<Broker>} Only `TestMesh` may start a service in this way. */
 let startInMemory;
@@ -19,8 +27,12 @@ class Service {
   #subscriptions = [];
   /** @type {{ name: string, description: string, handler: (call: any) => unknown }[]} */
   #tools = [];
-  /** @type {Broker | undefined} Present from the start of `start` to the end of `close`. */
+  /** @type {{ of: "data" | "input" | "output", name: string, schema: any }[]} */
+  #schemas = [];
+  /** @type {Broker | undefined} The latest connection. */
   #broker;
+  /** From the start of `start` to the end of `close`. */
+  #isRunning = false;
 
   static {
     startInMemory = (service) => service.#start(true);
@@ -30,32 +42,45 @@ class Service {
    * @param {string} name
    * @param {api.ServiceOptions} options
    */
-  constructor(name, { version, emits, calls, delivery, ...options } = {}) {
+  constructor(name, { emits = [], ...rest } = {}) {
+    const hasSchemas = Object.prototype.toString.call(emits) === "[object Object]";
+    const given = { ...rest, emits: hasSchemas ? Object.keys(emits) : emits };
+    const { version, calls, delivery } = checkOptions(given, [
+      "version",
+      "emits",
+      "calls",
+      "delivery",
+      ...CONNECT_OPTIONS,
+    ]);
     this.name = name;
-    this.#declared = { name, version, sdk: "mesh-typescript", emits, calls, delivery };
-    this.#options = options;
+    this.#declared = { name, version, sdk: "mesh-typescript", emits: given.emits, calls, delivery };
+    this.#options = rest;
+    if (hasSchemas) this.#schemas = Object.entries(emits).map(([name, schema]) => ({ of: "data", name, schema }));
   }
 
   /** @type {(pattern: string, ...rest: any[]) => this} */
   on(pattern, ...rest) {
     this.#checkStopped();
     const [handler, options] = withPayload("data", rest);
-    this.#subscriptions.push({ ...options, pattern, handler });
+    this.#subscriptions.push({ ...checkOptions(options, ["orderedBy"]), pattern, handler });
     return this;
   }
 
   /** @type {(tool: string, ...rest: any[]) => this} */
   serve(name, ...rest) {
     this.#checkStopped();
-    const [handler, options] = withPayload("input", rest);
-    this.#tools.push({ name, description: options?.description ?? name, handler });
+    const [handler, options, input] = withPayload("input", rest);
+    // A schema is not JSON, and is checked when it is exported.
+    const { description } = checkOptions(options?.output ? { ...options, output: null } : options, SERVE_OPTIONS);
+    this.#tools.push({ name, description: description ?? name, handler });
+    this.#schemas.push({ of: "input", name, schema: input }, { of: "output", name, schema: options?.output });
     return this;
   }
 
   /** @returns {api.Broker} */
   get broker() {
     // The module's name is known once the broker has connected.
-    if (this.#broker?.module) return this.#broker;
+    if (this.#isRunning && this.#broker?.module) return this.#broker;
     throw new MeshError("closed", `the service ${this.name} is not running; call \`run\` or await \`start\` first`);
   }
 
@@ -72,7 +97,11 @@ class Service {
   async manifest() {
     const runtime = new Runtime({ ...process.env, ...this.#options.env }, () => {});
     try {
-      return (await runtime.request("manifest", { service: this.#declaration() })).text;
+      const schemas = this.#schemas.flatMap(({ of, name, schema }) => {
+        const text = schema && toJsonSchema(name, schema);
+        return text ? [{ of, name, text }] : [];
+      });
+      return (await runtime.request("manifest", { service: this.#declaration(), schemas })).text;
     } finally {
       await runtime.end();
     }
@@ -82,10 +111,20 @@ class Service {
     await this.#start(false);
   }
 
-  /** @type {api.Broker["run"]} */
-  async run(options) {
+  async startInBackground() {
+    await this.#start(false, async (steps, broker) => {
+      // This finds the mistakes that no retry can cure.
+      await broker.runtime.request("manifest", { service: this.#declaration() });
+      broker.module = this.name;
+      // This fails only if the runtime has exited, which `closed` reports.
+      inOrder(steps.map((step) => () => untilSuccessful(this.name, step))).catch(() => {});
+    });
+  }
+
+  /** @param {never[]} options */
+  async run(...options) {
     // Listening comes first, so that a signal also ends the wait for an unreachable broker.
-    const stopListening = onSignal(() => void this.close(options));
+    const stopListening = onSignal(options, () => void this.close());
     try {
       const broker = await this.#start(false);
       await broker.closed;
@@ -101,21 +140,28 @@ class Service {
     await this.#broker?.close(options);
   }
 
-  /** @param {boolean} inMemory */
-  async #start(inMemory) {
+  /**
+   * @param {boolean} inMemory
+   * @param {(steps: (() => Promise<void>)[], broker: Broker) => Promise<void>} perform
+   */
+  async #start(inMemory, perform = inOrder) {
     this.#checkStopped();
     if (process.env.MESH_PRINT_MANIFEST === "1") {
       const text = await this.manifest();
       await new Promise(() => process.stdout.write(text, () => process.exit(0)));
     }
     const broker = new Broker(inMemory ? { ...this.#options, endpoints: undefined } : this.#options);
+    // A runtime that has died ends the process, unless its broker is closed.
+    void this.#broker?.close();
     this.#broker = broker;
-    void broker.runtime.exited.then(() => (this.#broker = undefined));
+    this.#isRunning = true;
+    void broker.runtime.exited.then(() => (this.#isRunning = false));
+    const steps = [() => broker.initialize({ service: this.#declaration(), inMemory })];
+    for (const { name, handler } of this.#tools) steps.push(() => broker.handle(name, handler));
+    // Events come last, because subscribing starts their delivery.
+    if (this.#subscriptions.length > 0) steps.push(() => broker.subscribeAll(this.#subscriptions));
     try {
-      await broker.initialize({ service: this.#declaration(), inMemory });
-      for (const { name, handler } of this.#tools) await broker.handle(name, handler);
-      // Events come last, because subscribing starts their delivery.
-      if (this.#subscriptions.length > 0) await broker.subscribeAll(this.#subscriptions);
+      await perform(steps, broker);
     } catch (error) {
       await broker.close({ timeoutMs: 0 });
       throw error;
@@ -124,7 +170,7 @@ class Service {
   }
 
   #checkStopped() {
-    if (this.#broker) throw new MeshError("invalid", `the service ${this.name} is already running`);
+    if (this.#isRunning) throw new MeshError("invalid", `the service ${this.name} is already running`);
   }
 
   #declaration() {
@@ -155,14 +201,16 @@ class TestMesh {
   }
 
   /** @type {api.TestMesh["publish"]} */
-  async publish(event, data, { id } = {}) {
-    return await this.#broker.runtime.request("test.publish", { event, body: encode(data), id });
+  async publish(event, data, options) {
+    const params = { ...checkOptions(options, PUBLISH_OPTIONS), event, body: encode(data) };
+    return await this.#broker.runtime.request("test.publish", params);
   }
 
   /** @type {api.TestMesh["request"]} */
-  async request(tool, input, { timeoutMs } = {}) {
-    const params = { tool, body: encode(input), timeoutMs: millis(timeoutMs) };
-    return JSON.parse((await this.#broker.runtime.request("test.request", params)).body);
+  async request(tool, input, options) {
+    const { timeoutMs, ...rest } = checkOptions(options, REQUEST_OPTIONS);
+    const params = { ...rest, tool, body: encode(input), timeoutMs: millis(timeoutMs) };
+    return decode((await this.#broker.runtime.request("test.request", params)).body);
   }
 
   /** @type {(tool: string, ...rest: any[]) => Promise<void>} */
@@ -178,13 +226,13 @@ class TestMesh {
   }
 
   /** @type {api.TestMesh["settle"]} */
-  async settle({ timeoutMs } = {}) {
+  async settle(options) {
+    const { timeoutMs } = checkOptions(options, ["timeoutMs"]);
     const { published, deadLetters } = await this.#broker.runtime.request("test.settle", {
       timeoutMs: millis(timeoutMs),
     });
-    for (const name in published)
-      published[name] = published[name].map((/** @type {string} */ body) => JSON.parse(body));
-    const parse = (/** @type {any} */ { body, ...letter }) => ({ ...letter, data: JSON.parse(body) });
+    for (const name in published) published[name] = published[name].map(decode);
+    const parse = (/** @type {any} */ { body, ...letter }) => ({ ...letter, data: decode(body) });
     return { published, deadLetters: deadLetters.map(parse) };
   }
 
@@ -193,12 +241,53 @@ class TestMesh {
   }
 }
 
+/** @param {(() => Promise<void>)[]} steps */
+async function inOrder(steps) {
+  for (const step of steps) await step();
+}
+
+/**
+ * Repeats a step of a service's start until it succeeds, or the runtime has exited.
+ *
+ * @param {string} name
+ * @param {() => Promise<void>} step
+ */
+async function untilSuccessful(name, step) {
+  let logged;
+  while (true) {
+    try {
+      return await step();
+    } catch (error) {
+      if (!(error instanceof MeshError) || ["closed", "runtime"].includes(error.kind)) throw error;
+      if (error.message !== logged) console.error(`mesh: ${name} has not started, and tries again: ${error.message}`);
+      logged = error.message;
+    }
+    await sleep(RECONNECT_DELAY_MS, null, { ref: false });
+  }
+}
+
+/**
+ * Returns a schema's JSON Schema as text, if its library can export it (https://standardschema.dev/json-schema).
+ *
+ * @param {string} name
+ * @param {any} schema
+ */
+function toJsonSchema(name, schema) {
+  try {
+    if (!schema["~standard"]?.jsonSchema) throw new Error("it does not implement Standard JSON Schema");
+    // A payload is always what the schema accepts, because only the receiver applies its conversions.
+    return encode(schema["~standard"].jsonSchema.input({ target: "draft-2020-12" }));
+  } catch (error) {
+    console.error(`mesh: omitting a schema of ${name}: ${error instanceof Error ? error.message : error}`);
+  }
+}
+
 /**
  * Adapts a handler that takes a payload to one that takes an event or a call.
  *
  * @param {"data" | "input"} root The property that holds the payload.
  * @param {any[]} given An optional schema, the handler and its options.
- * @returns {[handler: (received: any) => unknown, options: any]}
+ * @returns {[handler: (received: any) => unknown, options: any, schema?: unknown]}
  */
 function withPayload(root, given) {
   // A schema can be a function too.
@@ -217,7 +306,7 @@ function withPayload(root, given) {
     const field = keys.map((key) => (typeof key === "number" ? `[${key}]` : `.${String(key)}`)).join("");
     throw new Undecodable(`${root}${field}: ${message}`);
   };
-  return [checked, options];
+  return [checked, options, schema];
 }
 
 module.exports = { Service, TestMesh };

@@ -1,14 +1,14 @@
 // What the conformance suite does not cover. These tests need a broker in MESH_URL, and `mesh`.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { execFileSync, spawnSync } from "node:child_process";
 import { randomUUID } from "node:crypto";
 import { EventEmitter, once } from "node:events";
-import { writeFileSync } from "node:fs";
+import { rmSync, writeFileSync } from "node:fs";
 import { type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, type MeshError, type ReceivedEvent, Retry, ToolFailure } from "meshbus";
+import { connect, type MeshError, type ReceivedEvent, Retry, Service, ToolFailure } from "meshbus";
 
 const TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736";
 
@@ -39,19 +39,19 @@ test("a missing program is reported with the way to install it", async () => {
 
 test("an invalid payload fails only its own operation", async (t) => {
   const { broker, peer, tool } = await start(t);
-  for (const data of [NaN, 1n, "\ud800", () => {}, { cents: Promise.resolve(1) }, [new Set([1])]]) {
+  for (const data of ["\ud800", { cents: Promise.resolve(1) }]) {
     await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.mjs/ });
   }
   for (const size of [1 << 20, 9 << 20]) {
     await assert.rejects(broker.publish("a", "x".repeat(size)), { kind: "too_large" });
   }
   await peer.handle<number>("t", ({ input }) => {
-    if (input === 0) throw new ToolFailure("EMPTY", "\ud800", { left: 0 });
+    if (input === 0) throw new ToolFailure("EMPTY", "\ud800", { left: 2n ** 70n });
     if (input === 1) throw Object.create(null);
     return "x".repeat(input);
   });
   const fail = (input: number) => broker.request<never>(tool, input).catch((error: MeshError) => error.failure);
-  assert.deepEqual((await fail(0))?.details, { left: 0 });
+  assert.deepEqual((await fail(0))?.details, { left: 2n ** 70n });
   assert.equal((await fail(1))?.code, "MESH.HANDLER_PANICKED");
   assert.equal((await fail(9 << 20))?.code, "MESH.HANDLER_FAILED");
   assert.equal((await broker.health()).healthy, true);
@@ -101,6 +101,62 @@ test("a handler that closes the broker is not cancelled", async (t) => {
   await peer.handle("t", () => peer.close().then(() => "done"));
   assert.equal(await broker.request(tool, null), "done");
   await peer.closed;
+});
+
+test("a cancelled handler that returns has succeeded, unless it could have noticed", async (t) => {
+  const { broker, peer, tool, seen } = await start(t);
+  const cancelled = once(seen, "cancelled");
+  let running = 0;
+  await peer.handle("t", async (call) => {
+    if (call.input === "unaware") await peer.publish("b", null);
+    if (++running === 3) seen.emit("running");
+    if (call.input === "signal") await once(call.signal, "abort").then(() => seen.emit("cancelled"));
+    await cancelled;
+    // The other cancellations arrive before this response.
+    await peer.health();
+    if (call.input === "publish") await peer.publish("b", null).catch(() => {});
+    return "done";
+  });
+  const calls = ["unaware", "signal", "publish"].map((input) => broker.request(tool, input).catch(() => "failed"));
+  await once(seen, "running");
+  await peer.close({ timeoutMs: 0 });
+  assert.deepEqual(await Promise.all(calls), ["done", "failed", "failed"]);
+});
+
+test("a service in the background is unhealthy and waits, until a retry has connected it", async (t) => {
+  const log = t.mock.method(console, "error", () => {});
+  // The runtime does not wait by itself for a store that it cannot create.
+  writeFileSync("blocked", "");
+  const env = { MESH_STATE: "blocked" };
+  const shop = new Service(`m${randomUUID()}`, { emits: ["a"], calls: ["b.c"], env, publishTimeoutMs: 60_000 });
+  await shop.serve("t", () => 1).startInBackground();
+  t.after(() => shop.close());
+  const published = shop.publish("a", 1);
+  await assert.rejects(shop.request("b.c", null, { timeoutMs: 50 }), { kind: "timed_out" });
+  assert.equal((await shop.broker.health()).healthy, false);
+  while (log.mock.callCount() === 0) await sleep(10);
+  rmSync("blocked");
+  await published;
+  while (!(await shop.broker.health()).healthy) await sleep(10);
+  await assert.rejects(new Service("Shop!").startInBackground(), { kind: "invalid" });
+});
+
+test("the runtime's death ends a process that only logs it", () => {
+  for (const [start, logger] of [
+    ["await shop.start()", "unhandledRejection"],
+    ["await shop.startInBackground()", "uncaughtException"],
+    ["await shop.start(); shop.broker.closed.catch(console.log)", "warning"],
+  ]) {
+    const script = `import { execSync } from "node:child_process";
+      import { Service } from "${import.meta.resolve("meshbus")}";
+      process.on("${logger}", console.log);
+      setInterval(() => {}, 1000);
+      const shop = new Service("shop", { graceMs: ${logger === "warning" ? 100 : 3_600_000} });
+      ${start};
+      execSync(\`exec pkill -KILL -P \${process.pid}\`);`;
+    const child = spawnSync(process.execPath, ["--input-type=module", "--eval", script], { timeout: 60_000 });
+    assert.match(`${child.status} ${child.stderr}`, /^1 mesh: exiting, because `mesh runtime` has exited/);
+  }
 });
 
 test("the runtime's death fails pending calls and cancels handlers", async (t) => {

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { type MeshError, type Schema, Service, TestMesh } from "meshbus";
+import { connect, type MeshError, type Schema, Service, TestMesh } from "meshbus";
 import { z } from "zod";
 
 const Order = z.object({ id: z.int(), lines: z.array(z.object({ price: z.number() })).default([]) });
@@ -81,6 +81,50 @@ test("the manifest follows the code", async () => {
     'description = "Counts."',
   ]) {
     assert.ok(manifest.includes(line), manifest);
+  }
+});
+
+test("the manifest has the schemas that can be exported", async (t) => {
+  const log = t.mock.method(console, "error", () => {});
+  const stock = new Service("stock", { emits: { reserved: z.object({ order: z.int() }), gone: null } });
+  stock.serve("count", Order, () => 1, { output: z.boolean() });
+  stock.serve("find", z.object({ serial: z.bigint() }), () => 1);
+  const manifest = await stock.manifest();
+  for (const part of [
+    /emits = \["reserved", "gone"\]/,
+    /input = .*"lines"/s,
+    /output = .*"boolean"/s,
+    /reserved = .*"order"/s,
+  ]) {
+    assert.match(manifest, part);
+  }
+  assert.doesNotMatch(manifest, /serial/);
+  assert.match(log.mock.calls[0].arguments[0], /omitting a schema of find: BigInt/);
+});
+
+test("an option that would have no effect is refused", async (t) => {
+  const shop = new Service("shop", { emits: ["placed"], calls: ["stock.count"] });
+  const typo = { delay: 60_000 } as never;
+  assert.throws(() => new Service("shop", typo), /unknown option `delay`/);
+  assert.throws(() => shop.on("a.b", () => {}, typo), /unknown option `delay`/);
+  assert.throws(() => shop.serve("a", () => {}, typo), /unknown option `delay`/);
+  const mesh = await TestMesh.start(shop);
+  t.after(() => mesh.close());
+  for (const operation of [
+    () => connect("shop.toml", typo),
+    () => shop.publish("placed", 1, typo),
+    () => shop.publish("placed", 1, "id" as never),
+    () => shop.publish("placed", 1, { id: NaN as never }),
+    () => shop.publish("placed", 1, { context: { tenant: "acme" } as never }),
+    () => shop.request("stock.count", 1, typo),
+    () => shop.request("stock.count", 1, { timeoutMs: NaN }),
+    () => shop.broker.subscribe("a.b", () => {}, typo),
+    () => shop.close(typo),
+    () => Reflect.apply(shop.run, shop, [typo]),
+    () => mesh.publish("a.b", 1, typo),
+    () => mesh.settle(typo),
+  ]) {
+    await assert.rejects(operation, { kind: "invalid", message: /option|duration|tenant/ }, String(operation));
   }
 });
 

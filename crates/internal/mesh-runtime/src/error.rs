@@ -14,7 +14,8 @@ const INVALID_PARAMS: i32 = -32602;
 const OPERATION_FAILED: i32 = -32000;
 
 /// A JSON-RPC error object.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, thiserror::Error)]
+#[error("{message}")]
 pub(crate) struct Error {
     code: i32,
     message: String,

@@ -8,12 +8,12 @@
 //!     │                                │                               │
 //!  response                         response                      module exits
 //!     ▼                                ▼                               ▼
-//!  its result                  failed or requeued          the runtime exits; interrupted
+//!  its result            succeeded, failed or requeued     the runtime exits; interrupted
 //! ```
 //!
 //! Until then the SDK holds the event and its ordering key, so a retry never runs beside the
-//! original. The result of a cancelled run is ignored, because a handler that returns early can look
-//! as if it had succeeded.
+//! original. A handler that returns early can look as if it had succeeded. A cancelled run therefore
+//! succeeds only if the client reports that the handler was *unaffected* by the cancellation.
 //!
 //! A call is never retried, so a tool that ignores its cancellation does not fail the module. It may
 //! have blocked the module's event loop, though, which the runtime's own probes would not show. Such
@@ -36,14 +36,13 @@ use mesh_sdk::{HandlerError, ReceivedEvent, ToolCall};
 use mesh_service::internal::EventIds;
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 use serde_json::value::RawValue;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::peer::Peer;
-use crate::protocol::{Call, CallResult, Context, Event, EventResult};
+use crate::protocol::{Call, CallResult, Context, Event, EventResult, RunResult};
 
 /// Why a run has no result.
 enum Stopped {
@@ -111,6 +110,7 @@ impl RemoteHandlers {
             handler,
             context: Context::new(id, received.context),
             body: event.data().as_str(),
+            headers: event.extra().into(),
             module: received.module.as_str(),
             name: received.name.as_str(),
             id: event.id().as_str(),
@@ -152,6 +152,7 @@ impl RemoteHandlers {
             handler,
             context: Context::new(id, call.context),
             body: call.input.as_str(),
+            headers: (&call.extra).into(),
             caller: call.caller.map(|caller| caller.to_string()),
             timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
         };
@@ -222,7 +223,7 @@ impl RemoteHandlers {
         self.cancel_all.closed().await;
     }
 
-    async fn run<T: DeserializeOwned + Send>(
+    async fn run<T: RunResult>(
         &self,
         run: Run<'_>,
         params: &(impl Serialize + Sync),
@@ -240,7 +241,7 @@ impl RemoteHandlers {
         };
 
         let mut confirmed = pin!(join(response, self.cancel(run.id)));
-        if timeout(self.grace, &mut confirmed).await.is_err() {
+        let Ok((result, ())) = timeout(self.grace, &mut confirmed).await else {
             let reason = format!(
                 "the handler for {} is still running {:?} after it was cancelled",
                 run.name, self.grace
@@ -248,8 +249,9 @@ impl RemoteHandlers {
             // Process 1 of a container cannot be killed from inside, but a liveness probe can end it.
             let _hung = self.hung.subscribe();
             drop(join(self.peer.fail(&reason), confirmed).await);
-        }
-        Err(stopped)
+            return Err(stopped);
+        };
+        result.ok().filter(T::is_unaffected_success).ok_or(stopped)
     }
 
     async fn cancel(&self, run: u64) {
@@ -266,7 +268,7 @@ async fn sleep_for(timeout: Option<Duration>) {
 }
 
 fn to_handler_result(result: EventResult) -> Result<(), HandlerError> {
-    let EventResult { outcome, message, delay_ms } = result;
+    let EventResult { outcome, message, delay_ms, .. } = result;
     Err(match (outcome.as_str(), delay_ms) {
         ("succeeded", _) => return Ok(()),
         ("rejected", _) => HandlerError::reject(message),

@@ -3,14 +3,18 @@
 //! JSON that other modules have written is always passed as text in a string. That preserves its
 //! bytes, and keeps its line breaks from ending a message.
 
-use mesh_core::event::{EventId, TraceContext};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use mesh_core::event::{EventId, ExtraHeaders, TraceContext};
 use mesh_sdk::HandlerContext;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::declaration::Declaration;
-use crate::error::Failure;
+use crate::declaration::{Declaration, Schema};
+use crate::error::{Error, Failure};
 
-pub(crate) const VERSION: u64 = 2;
+pub(crate) const VERSION: u64 = 3;
 
 /// The one parameter of `initialize` that every version of the protocol has.
 #[derive(Deserialize)]
@@ -35,6 +39,7 @@ pub(crate) struct Initialize {
 #[derive(Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) service: Declaration,
+    pub(crate) schemas: Option<Vec<Schema>>,
 }
 
 #[derive(Deserialize)]
@@ -43,7 +48,9 @@ pub(crate) struct Publish {
     pub(crate) body: String,
     pub(crate) id: Option<String>,
     pub(crate) schema: Option<String>,
+    pub(crate) headers: Option<Headers>,
     pub(crate) context: Option<Context>,
+    pub(crate) span: Option<Span>,
 }
 
 #[derive(Deserialize)]
@@ -52,7 +59,9 @@ pub(crate) struct Request {
     pub(crate) tool: String,
     pub(crate) body: String,
     pub(crate) timeout_ms: Option<u32>,
+    pub(crate) headers: Option<Headers>,
     pub(crate) context: Option<Context>,
+    pub(crate) span: Option<Span>,
 }
 
 #[derive(Deserialize)]
@@ -81,9 +90,40 @@ pub(crate) struct Timeout {
     pub(crate) timeout_ms: Option<u32>,
 }
 
-/// What a handler's publishes and requests inherit. The client returns it with each of them.
+/// The extra headers of an event or a call, as plain text.
 #[derive(Default, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+pub(crate) struct Headers(BTreeMap<String, String>);
+
+impl From<&ExtraHeaders> for Headers {
+    fn from(extra: &ExtraHeaders) -> Self {
+        let text = |name| extra.text(name).map(Cow::into_owned).unwrap_or_default();
+        Self(extra.iter().map(|(name, _)| (name.to_ascii_lowercase(), text(name))).collect())
+    }
+}
+
+impl TryFrom<Headers> for ExtraHeaders {
+    type Error = Error;
+
+    fn try_from(Headers(headers): Headers) -> Result<Self, Error> {
+        let mut extra = Self::default();
+        for (name, value) in headers {
+            if extra.text(&name).is_some() {
+                return Err(Error::invalid(format!("header {name:?}: given twice, ignoring case")));
+            }
+            let inserted = extra.insert(&name.to_ascii_lowercase(), &value);
+            inserted.map_err(|error| Error::invalid(format!("header {name:?}: {error}")))?;
+        }
+        Ok(extra)
+    }
+}
+
+/// What the client's tracer propagates. It may have come from the network, so it can be invalid.
+pub(crate) type Span = BTreeMap<String, String>;
+
+/// What a handler's publishes and requests inherit. The client returns it with each of them, with
+/// the caller's changes. An unknown field would be the caller's, and could not be sent.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Context {
     /// The ID of the JSON-RPC request that started the handler.
     pub(crate) run: Option<u64>,
@@ -99,17 +139,23 @@ impl Context {
         let causation_id = cause.map(|id| id.to_string());
         Self { run: Some(run), causation_id, traceparent, tracestate, baggage }
     }
-}
 
-impl From<Context> for HandlerContext {
-    /// Drops invalid values, as a receiver would (protocol §3).
-    fn from(context: Context) -> Self {
+    /// Checks the context, and replaces its trace with the valid parts of `span`.
+    pub(crate) fn in_span(self, span: Option<&Span>) -> Result<HandlerContext, Error> {
+        let cause = self.causation_id.map(EventId::new).transpose();
+        let cause = cause.map_err(|error| Error::invalid(format!("causationId: {error}")))?;
         let mut trace = TraceContext::default();
-        trace.traceparent = context.traceparent;
-        trace.tracestate = context.tracestate;
-        trace.baggage = context.baggage;
-        let cause = context.causation_id.and_then(|id| EventId::new(id).ok());
-        Self { cause, cause_name: None, trace }
+        trace.traceparent = self.traceparent;
+        trace.tracestate = self.tracestate;
+        trace.baggage = self.baggage;
+        trace.check().map_err(Error::invalid)?;
+
+        let span = span.into_iter().flatten().map(|(name, value)| (name.as_str(), value.as_str()));
+        let span = TraceContext::read(span).sanitised();
+        trace.traceparent = span.traceparent.or(trace.traceparent);
+        trace.tracestate = span.tracestate.or(trace.tracestate);
+        trace.baggage = span.baggage.or(trace.baggage);
+        Ok(HandlerContext { cause, cause_name: None, trace })
     }
 }
 
@@ -119,6 +165,7 @@ pub(crate) struct Event<'a> {
     pub(crate) handler: u64,
     pub(crate) context: Context,
     pub(crate) body: &'a str,
+    pub(crate) headers: Headers,
     pub(crate) module: &'a str,
     pub(crate) name: &'a str,
     pub(crate) id: &'a str,
@@ -133,6 +180,12 @@ pub(crate) struct Event<'a> {
     pub(crate) sender_verified: bool,
 }
 
+/// The result of a handler.
+pub(crate) trait RunResult: DeserializeOwned + Send {
+    /// Returns whether the handler has succeeded without noticing any cancellation.
+    fn is_unaffected_success(&self) -> bool;
+}
+
 /// The result of `event`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -141,6 +194,13 @@ pub(crate) struct EventResult {
     #[serde(default)]
     pub(crate) message: String,
     pub(crate) delay_ms: Option<u64>,
+    unaffected: Option<bool>,
+}
+
+impl RunResult for EventResult {
+    fn is_unaffected_success(&self) -> bool {
+        self.outcome == "succeeded" && self.unaffected == Some(true)
+    }
 }
 
 #[derive(Serialize)]
@@ -149,13 +209,21 @@ pub(crate) struct Call<'a> {
     pub(crate) handler: u64,
     pub(crate) context: Context,
     pub(crate) body: &'a str,
+    pub(crate) headers: Headers,
     pub(crate) caller: Option<String>,
     pub(crate) timeout_ms: Option<u128>,
 }
 
-/// The result of `call`, which has one of these fields.
+/// The result of `call`, which has a body or a failure.
 #[derive(Deserialize)]
 pub(crate) struct CallResult {
     pub(crate) body: Option<String>,
     pub(crate) failure: Option<Failure>,
+    unaffected: Option<bool>,
+}
+
+impl RunResult for CallResult {
+    fn is_unaffected_success(&self) -> bool {
+        self.failure.is_none() && self.unaffected == Some(true)
+    }
 }

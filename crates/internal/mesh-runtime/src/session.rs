@@ -1,6 +1,6 @@
 //! The methods that the module calls.
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,11 +10,11 @@ use futures_util::future::BoxFuture;
 use mesh_core::event::{EventId, EventPattern};
 use mesh_core::identity::Principal;
 use mesh_core::name::{EventName, ToolName};
-use mesh_core::port::{Connection, ErrorKind};
+use mesh_core::port::{self, Connection, ErrorKind};
 use mesh_core::tool::ToolRef;
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::{
-    Broker, HandlerContext, Handlers, OutgoingEvent, SubscribeOptions, SubscriptionState,
+    Broker, HandlerContext, Handlers, Health, OutgoingEvent, SubscribeOptions, SubscriptionState,
     ToolRequest,
 };
 use mesh_service::Endpoints;
@@ -22,9 +22,9 @@ use mesh_service::internal::{EventIds, IfUnavailable};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use tokio::io::AsyncBufRead;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{Mutex, Semaphore, SetOnce};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
@@ -35,7 +35,6 @@ use crate::test_mesh::TestMesh;
 /// The number of unanswered requests at which the runtime stops reading.
 pub(crate) const MAX_REQUESTS: usize = 1024;
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);
-const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const DEFAULT_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after the last handler has stopped, for acknowledgements to reach the broker.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -54,26 +53,49 @@ pub(crate) type Connect = dyn for<'a> Fn(
 pub(crate) struct Session {
     pub(crate) peer: Arc<Peer>,
     connect: Box<Connect>,
-    module: OnceCell<Module>,
-    is_closed: AtomicBool,
+    /// Known from the start of the first `initialize`, which may wait for the broker or fail.
+    publish_timeout: OnceLock<Duration>,
+    /// Held during `initialize`.
+    initializing: Mutex<()>,
+    module: SetOnce<Module>,
 }
 
 /// The state after `initialize`.
 struct Module {
     broker: Broker,
     manifest: ModuleManifest,
-    /// Where the user changes the manifest: its file, or the service's code.
-    manifest_source: String,
+    manifest_source: ManifestSource,
     if_unavailable: IfUnavailable,
     handlers: Arc<RemoteHandlers>,
     test_mesh: Option<TestMesh>,
+    is_closed: AtomicBool,
     _tasks: JoinSet<()>,
+}
+
+/// Where the user changes the manifest.
+enum ManifestSource {
+    File(String),
+    Service,
+}
+
+impl Display for ManifestSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => f.write_str(path),
+            Self::Service => f.write_str("the `Service`"),
+        }
+    }
 }
 
 impl Session {
     pub(crate) fn new(peer: Peer, connect: Box<Connect>) -> Arc<Self> {
-        let peer = Arc::new(peer);
-        Arc::new(Self { peer, connect, module: OnceCell::new(), is_closed: AtomicBool::new(false) })
+        Arc::new(Self {
+            peer: Arc::new(peer),
+            connect,
+            publish_timeout: OnceLock::new(),
+            initializing: Mutex::default(),
+            module: SetOnce::new(),
+        })
     }
 
     /// Answers requests concurrently until the input ends.
@@ -92,34 +114,38 @@ impl Session {
 
     /// Returns whether `close` has finished, so that no handler is running.
     pub(crate) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
+        self.module.get().is_some_and(|module| module.is_closed.load(Ordering::Relaxed))
     }
 
     async fn execute(&self, request: &Request) -> Result<Value, Error> {
-        let module = || self.module.get().ok_or_else(|| Error::invalid("send `initialize` first"));
-        match request.method.as_str() {
-            // Boxed, because this future is much larger than those of the frequent methods.
-            "initialize" => Box::pin(self.initialize(request)).await,
-            "manifest" => {
-                let protocol::Manifest { service } = request.params()?;
-                Ok(json!({ "text": service.into_manifest()?.1 }))
+        // Rare methods are boxed, because their futures are much larger than the frequent ones.
+        match (request.method.as_str(), self.module.get()) {
+            ("initialize", _) => Box::pin(self.initialize(request)).await,
+            ("manifest", _) => {
+                let protocol::Manifest { service, schemas } = request.params()?;
+                Ok(json!({ "text": service.into_file(schemas.unwrap_or_default())? }))
             }
-            "publish" => module()?.publish(request.params()?).await,
-            "request" => module()?.request(request.params()?).await,
-            "subscribe" => Box::pin(module()?.subscribe(request.params()?)).await,
-            "handle" => Box::pin(module()?.handle(request.params()?)).await,
-            "health" => Ok(module()?.health()),
-            "close" => {
-                let report = module()?.close(request.params()?).await;
-                self.is_closed.store(true, Ordering::Relaxed);
-                Ok(report)
-            }
-            "test.publish" => Box::pin(module()?.publish_as_emitter(request.params()?)).await,
-            "test.request" => Box::pin(module()?.request_as_person(request.params()?)).await,
-            "test.handle" => Box::pin(module()?.fake_tool(request.params()?)).await,
-            "test.settle" => Box::pin(module()?.settle(request.params()?)).await,
-            method => Err(Error::unknown_method(method)),
+            (_, Some(module)) => module.execute(request).await,
+            (_, None) => Box::pin(self.execute_while_connecting(request)).await,
         }
+    }
+
+    /// Serves an application that does not wait for the broker before it publishes or calls.
+    async fn execute_while_connecting(&self, request: &Request) -> Result<Value, Error> {
+        let limit = match (request.method.as_str(), self.publish_timeout.get()) {
+            ("health", Some(_)) => return Ok(health(None)),
+            ("publish", Some(limit)) => *limit,
+            ("request", Some(_)) => {
+                let protocol::Timeout { timeout_ms } = request.params()?;
+                timeout_ms.map_or(mesh_manifest::DEFAULT_TIMEOUT, millis)
+            }
+            _ => return Err(Error::invalid("send `initialize` first, and wait for its result")),
+        };
+        let result = timeout(limit, async { self.module.wait().await.execute(request).await });
+        result.await.unwrap_or_else(|_| {
+            let message = format!("timed out after {limit:?}, while connecting to the broker");
+            Err(Error::new(ErrorKind::TimedOut, message))
+        })
     }
 
     async fn initialize(&self, request: &Request) -> Result<Value, Error> {
@@ -132,22 +158,31 @@ impl Session {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
+        let _initializing = self.initializing.lock().await;
         if self.module.initialized() {
             return Err(Error::invalid("the runtime is already initialised"));
         }
-        let params = request.params()?;
-        let module = self.module.get_or_try_init(|| self.start(params)).await?;
-        let Principal::Module { node, module } = module.broker.principal() else {
+        let started = self.start(request.params()?).await?;
+        let Principal::Module { node, module } = started.broker.principal() else {
             return Err(Error::invalid("the credential is not a module's"));
         };
-        Ok(json!({ "protocol": VERSION, "node": node, "module": module }))
+        let result = json!({
+            "protocol": VERSION,
+            "node": node,
+            "module": module,
+            "shutdownTimeoutMs": started.manifest.delivery.shutdown_timeout.as_millis(),
+        });
+        drop(self.module.set(started));
+        Ok(result)
     }
 
     async fn start(&self, params: protocol::Initialize) -> Result<Module, Error> {
         *self.peer.process_id.lock() = params.process_id;
+        let publish_timeout = params.publish_timeout_ms.map_or(port::DEFAULT_TIMEOUT, millis);
+        self.publish_timeout.get_or_init(|| publish_timeout);
         let (manifest, manifest_source) = match (params.manifest, params.service) {
             (Some(path), None) => read_manifest(path)?,
-            (None, Some(service)) => (service.into_manifest()?.0, "the `Service`".to_owned()),
+            (None, Some(service)) => (service.into_manifest()?.0, ManifestSource::Service),
             _ => return Err(Error::invalid_params("expected either `manifest` or `service`")),
         };
 
@@ -186,14 +221,11 @@ impl Session {
             Some(mesh) => mesh.connect(&manifest.name)?,
             None => (self.connect)(&manifest, if_unavailable, &mut tasks).await?,
         };
-        let mut builder = Broker::builder(connection)
+        let builder = Broker::builder(connection)
             .manifest(&manifest)
             .handler_timeout(NEVER)
+            .publish_timeout(publish_timeout)
             .concurrency(params.concurrency.unwrap_or(Broker::DEFAULT_CONCURRENCY));
-        if let Some(timeout) = params.publish_timeout_ms {
-            builder = builder.publish_timeout(millis(timeout));
-        }
-
         let broker = builder.build().map_err(Error::invalid)?;
         started.get_or_init(|| broker.clone());
 
@@ -204,12 +236,29 @@ impl Session {
             manifest_source,
             if_unavailable,
             test_mesh,
+            is_closed: AtomicBool::new(false),
             _tasks: tasks,
         })
     }
 }
 
 impl Module {
+    async fn execute(&self, request: &Request) -> Result<Value, Error> {
+        match request.method.as_str() {
+            "publish" => self.publish(request.params()?).await,
+            "request" => self.request(request.params()?).await,
+            "subscribe" => Box::pin(self.subscribe(request.params()?)).await,
+            "handle" => Box::pin(self.handle(request.params()?)).await,
+            "health" => Ok(health(Some(self))),
+            "close" => Ok(self.close(request.params()?).await),
+            "test.publish" => Box::pin(self.publish_as_emitter(request.params()?)).await,
+            "test.request" => Box::pin(self.request_as_person(request.params()?)).await,
+            "test.handle" => Box::pin(self.fake_tool(request.params()?)).await,
+            "test.settle" => Box::pin(self.settle(request.params()?)).await,
+            method => Err(Error::unknown_method(method)),
+        }
+    }
+
     async fn publish(&self, params: protocol::Publish) -> Result<Value, Error> {
         let ModuleManifest { name: module, emits, .. } = &self.manifest;
         let Some(name) = module.find_own(&params.event, emits) else {
@@ -228,9 +277,10 @@ impl Module {
         let context = params.context.unwrap_or_default();
         let event_ids = context.run.and_then(|run| self.handlers.event_ids(run));
         let cause_name = event_ids.as_deref().map(EventIds::cause_name);
-        let context = HandlerContext { cause_name, ..context.into() };
+        let context = HandlerContext { cause_name, ..context.in_span(params.span.as_ref())? };
+        let headers = params.headers.unwrap_or_default().try_into()?;
 
-        let mut event = OutgoingEvent::new(name.clone()).context(context);
+        let mut event = OutgoingEvent::new(name.clone()).context(context).extra_headers(headers);
         if let Some(id) = params.id {
             event = event.id(EventId::new(id).map_err(Error::invalid)?);
         } else if let Some(ids) = event_ids {
@@ -291,31 +341,17 @@ impl Module {
         Ok(json!({}))
     }
 
-    fn health(&self) -> Value {
-        let health = self.broker.health();
-        let overdue_calls = self.handlers.overdue_calls();
-        json!({
-            "healthy": health.is_healthy() && overdue_calls == 0,
-            "overdueCalls": overdue_calls,
-            "connected": health.is_connected(),
-            "subscriptions": errors_by_name(&health.subscriptions),
-            "tools": errors_by_name(&health.tools),
-            "draining": health.draining,
-            "blocked": health.blocked,
-            "outage": health.outage,
-            "handlersCannotPublish": health.handlers_cannot_publish,
-            "refusingAllEvents": health.refusing_all_events,
-            "eventsAwaitingStore": health.events_awaiting_store,
-            "eventsAwaitingDeadLetter": health.events_awaiting_dead_letter,
-            "eventsAwaitingRetry": health.events_awaiting_retry,
-            "standby": health.standby,
-            "stalled": health.stalled,
-            "timedOutHandlers": self.handlers.timeouts.load(Ordering::Relaxed),
-        })
+    fn is_healthy(&self) -> bool {
+        let is_working = match self.manifest_source {
+            ManifestSource::File(_) => self.broker.health().is_healthy(),
+            // A service that starts in the background may not have registered its handlers yet.
+            ManifestSource::Service => is_ready(&self.broker, &self.manifest),
+        };
+        is_working && self.handlers.overdue_calls() == 0
     }
 
     async fn close(&self, params: protocol::Timeout) -> Value {
-        let timeout = params.timeout_ms.map_or(DEFAULT_CLOSE_TIMEOUT, millis);
+        let timeout = params.timeout_ms.map_or(self.manifest.delivery.shutdown_timeout, millis);
         // The SDK releases the events of running handlers at its own deadline. By then, they have
         // stopped or the module has failed.
         let close = self.broker.close(timeout + self.handlers.grace + FLUSH_TIMEOUT);
@@ -333,6 +369,7 @@ impl Module {
         }
         // A second `close` returns from the SDK at once, and must still wait for the handlers.
         self.handlers.cancel_all().await;
+        self.is_closed.store(true, Ordering::Relaxed);
         json!({})
     }
 
@@ -423,14 +460,38 @@ impl Module {
     }
 }
 
-/// Returns the manifest and its path.
-fn read_manifest(path: String) -> Result<(ModuleManifest, String), Error> {
+/// Returns the result of `health`. There is no module until it has connected.
+fn health(module: Option<&Module>) -> Value {
+    let health = module.map(|module| module.broker.health());
+    let flag = |field: fn(&Health) -> bool| health.as_ref().is_some_and(field);
+    let count = |field: fn(&Health) -> usize| health.as_ref().map_or(0, field);
+    json!({
+        "healthy": module.is_some_and(Module::is_healthy),
+        "connected": flag(Health::is_connected),
+        "subscriptions": errors_by_name(health.iter().flat_map(|it| &it.subscriptions)),
+        "tools": errors_by_name(health.iter().flat_map(|it| &it.tools)),
+        "draining": flag(|it| it.draining),
+        "blocked": flag(|it| it.blocked),
+        "outage": flag(|it| it.outage),
+        "handlersCannotPublish": flag(|it| it.handlers_cannot_publish),
+        "refusingAllEvents": flag(|it| it.refusing_all_events),
+        "eventsAwaitingStore": count(|it| it.events_awaiting_store),
+        "eventsAwaitingDeadLetter": count(|it| it.events_awaiting_dead_letter),
+        "eventsAwaitingRetry": count(|it| it.events_awaiting_retry),
+        "standby": flag(|it| it.standby),
+        "stalled": flag(|it| it.stalled),
+        "overdueCalls": module.map_or(0, |it| it.handlers.overdue_calls()),
+        "timedOutHandlers": module.map_or(0, |it| it.handlers.timeouts.load(Ordering::Relaxed)),
+    })
+}
+
+fn read_manifest(path: String) -> Result<(ModuleManifest, ManifestSource), Error> {
     // A host provides the manifest as it was applied. The module's own copy may be missing on this
     // node, or belong to another release.
     let path = env::var("MESH_MANIFEST").unwrap_or(path);
     let text = fs::read_to_string(&path)
         .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
-    Ok((ModuleManifest::parse(&path, &text).map_err(Error::invalid)?, path))
+    Ok((ModuleManifest::parse(&path, &text).map_err(Error::invalid)?, ManifestSource::File(path)))
 }
 
 /// Returns whether the module is healthy, and has registered the handlers that its manifest promises.
@@ -446,7 +507,8 @@ fn tool_request(
     params: protocol::Request,
 ) -> Result<(ToolRequest, Box<RawValue>), Error> {
     let mut request = ToolRequest::new(tool.module.clone(), tool.tool.clone())
-        .context(params.context.unwrap_or_default().into());
+        .context(params.context.unwrap_or_default().in_span(params.span.as_ref())?)
+        .extra_headers(params.headers.unwrap_or_default().try_into()?);
     if let Some(timeout) = params.timeout_ms {
         request = request.timeout(millis(timeout));
     }

@@ -64,7 +64,7 @@ impl Client {
 
     /// Initialises the runtime, and subscribes with `/account` as the ordering key.
     async fn subscribed(mut self) -> Self {
-        self.call("initialize", json!({ "protocol": 2, "manifest": self.manifest.path() })).await;
+        self.call("initialize", json!({ "protocol": 3, "manifest": self.manifest.path() })).await;
         let subscription =
             json!({ "handler": 1, "pattern": "shop.placed", "orderedBy": "/account" });
         let response = self.call("subscribe", json!({ "subscriptions": [subscription] })).await;
@@ -129,13 +129,14 @@ impl Client {
 #[tokio::test(start_paused = true)]
 async fn invalid_requests_get_an_error_with_the_remedy() {
     let mut client = Client::new().await;
-    let initialize = json!({ "protocol": 2, "manifest": client.manifest.path() });
+    let initialize = json!({ "protocol": 3, "manifest": client.manifest.path() });
     let pointer = json!([{ "handler": 1, "pattern": "shop.placed", "orderedBy": "id" }]);
+    let with = |option: &str, value: Value| json!({ "event": "reserved", "tool": "shop.price", "body": "1", option: value });
     for (method, params, kind, message) in [
         ("health", json!({}), "invalid", "send `initialize` first"),
-        ("initialize", json!({ "protocol": 3, "manifest": [] }), "unsupported", "upgrade `mesh`"),
-        ("initialize", json!({ "protocol": 2, "manifest": "none.toml" }), "invalid", "none.toml"),
-        ("initialize", json!({ "protocol": 2 }), "invalid", "`manifest` or `service`"),
+        ("initialize", json!({ "protocol": 4, "manifest": [] }), "unsupported", "upgrade `mesh`"),
+        ("initialize", json!({ "protocol": 3, "manifest": "none.toml" }), "invalid", "none.toml"),
+        ("initialize", json!({ "protocol": 3 }), "invalid", "`manifest` or `service`"),
         ("manifest", json!({ "service": { "name": "a", "calls": ["b"] } }), "invalid", "calls[0]"),
         ("initialize", initialize.clone(), "", ""),
         ("test.settle", json!({}), "invalid", "requires `inMemory`"),
@@ -146,6 +147,12 @@ async fn invalid_requests_get_an_error_with_the_remedy() {
         ("publish", json!({ "event": "reserved" }), "invalid", "missing field `body`"),
         ("publish", json!({ "event": "reserved", "body": "{" }), "invalid", "invalid body"),
         ("publish", json!({ "event": "*", "body": "1" }), "denied", "add it to `emits`"),
+        ("publish", with("context", json!({ "tenant": "a" })), "invalid", "unknown field `tenant`"),
+        ("publish", with("context", json!({ "causationId": "" })), "invalid", "causationId"),
+        ("publish", with("context", json!({ "baggage": "a=b c" })), "invalid", "percent-encode"),
+        ("publish", with("span", json!({ "baggage": "a=b c", "b3": "1" })), "", ""),
+        ("publish", with("headers", json!({ "X-A": "1", "x-a": "2" })), "invalid", "twice"),
+        ("request", with("headers", json!({ "x-timeout-ms": "1" })), "invalid", "reserved"),
         ("request", json!({ "tool": "a.b", "body": "1" }), "denied", "add it to `calls`"),
         ("request", json!({ "tool": "shop.price", "body": "1" }), "no_responders", "shop.price"),
         ("handle", json!({ "handler": 1, "tool": "b" }), "denied", "add it to `tools`"),
@@ -172,10 +179,35 @@ async fn declaration_becomes_a_manifest_with_local_names() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn manifest_omits_only_the_schemas_that_it_cannot_hold() {
+    let mut client = Client::new().await;
+    let tools = json!([{ "name": "stock.count", "description": "Counts." }]);
+    let service = json!({ "name": "stock", "emits": ["stock.gone"], "tools": tools });
+    let tree = json!({ "properties": { "parent": { "$ref": "#/$defs/Tree" } } });
+    for (input, properties) in [
+        (json!({ "$ref": "#/$defs/Tree", "$defs": { "Tree": tree } }), &tree["properties"]),
+        (json!({ "type": "integer" }), &json!({})),
+        (json!({ "properties": { "a": { "pattern": "(" } } }), &json!({})),
+        (json!({ "properties": { "a": { "title": "a".repeat(1 << 20) } } }), &json!({})),
+        (json!(true), &json!({})),
+    ] {
+        let schemas = json!([
+            { "of": "input", "name": "stock.count", "text": input.to_string() },
+            { "of": "output", "name": "stock.count", "text": r#"{"type":"integer"}"# },
+            { "of": "data", "name": "stock.gone", "text": r#"{"type":"string"}"# },
+        ]);
+        let file = client.call("manifest", json!({ "service": service, "schemas": schemas })).await;
+        let manifest = ModuleManifest::parse("", file["result"]["text"].as_str().unwrap()).unwrap();
+        assert_eq!(&manifest.tools[0].input.decode::<Value>().unwrap()["properties"], properties);
+        assert!(manifest.tools[0].output.is_some() && manifest.schemas.len() == 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn settle_skips_retry_delays_but_waits_for_handlers() {
     let mut client = Client::new().await;
     let service = json!({ "name": "stock", "consumes": ["shop.placed"], "emits": ["reserved"] });
-    client.call("initialize", json!({ "protocol": 2, "service": service, "inMemory": true })).await;
+    client.call("initialize", json!({ "protocol": 3, "service": service, "inMemory": true })).await;
     let subscriptions = json!([{ "handler": 1, "pattern": "shop.placed" }]);
     client.call("subscribe", json!({ "subscriptions": subscriptions })).await;
     let misspelt = client.call("test.publish", json!({ "event": "shop.plced", "body": "1" })).await;
@@ -256,9 +288,40 @@ async fn close_cancels_late_handlers_and_uses_no_attempt() {
     successor.expect_silence(9 * SECOND).await;
 
     // A rejection that counted would dead-letter the event.
-    client.answer(&first, json!({ "outcome": "rejected" })).await;
+    client.answer(&first, json!({ "outcome": "rejected", "unaffected": true })).await;
     assert_eq!(client.read().await["result"], json!({}));
     successor.expect_event(1, 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn success_that_a_timeout_or_close_has_not_affected_counts() {
+    let success = json!({ "outcome": "succeeded", "unaffected": true });
+    let mut client = Client::new().await.subscribed().await;
+    client.call("handle", json!({ "handler": 2, "tool": "count" })).await;
+    for number in 1..=3 {
+        client.place("a", number).await;
+    }
+    let timed_out = client.expect_event(1, 1).await;
+    client.expect("cancel").await;
+    client.answer(&timed_out, success.clone()).await;
+
+    let event = client.expect_event(2, 1).await;
+    let shop = client.shop.clone();
+    let reply = tokio::spawn(async move { shop.request::<_, _, u8>("stock.count", &()).await });
+    let call = client.expect("call").await;
+    let start = Instant::now();
+    client.send("close", json!({})).await;
+    client.expect("cancel").await;
+    client.expect("cancel").await;
+    assert_eq!(start.elapsed().as_secs(), 8);
+    let publish =
+        json!({ "event": "reserved", "body": "1", "context": event["params"]["context"] });
+    assert!(client.call("publish", publish).await["result"].is_object());
+    client.answer(&event, success).await;
+    client.answer(&call, json!({ "body": "7", "unaffected": true })).await;
+    assert_eq!(reply.await.unwrap().unwrap(), 7);
+    assert_eq!(client.read().await["result"], json!({}));
+    Client::on(Arc::clone(&client.mesh)).subscribed().await.expect_event(3, 1).await;
 }
 
 #[tokio::test(start_paused = true)]

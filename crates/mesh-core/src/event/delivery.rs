@@ -27,6 +27,9 @@ pub struct DeliverySettings {
     /// How long a handler may run before it is cancelled, which counts as a failure. From 10 ms to
     /// 24 hours. Default: 5 minutes.
     pub handler_timeout: Duration,
+    /// How long a shutdown waits for running handlers before it cancels them. Up to 24 hours.
+    /// Default: 8 s, which is within Docker's grace period.
+    pub shutdown_timeout: Duration,
 }
 
 impl DeliverySettings {
@@ -58,6 +61,7 @@ impl Default for DeliverySettings {
             max_in_flight: None,
             ordered: false,
             handler_timeout: Duration::from_secs(5 * 60),
+            shutdown_timeout: Duration::from_secs(8),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{EventError, EventErrorKind};
-use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_broker_header};
+use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_broker_header, names};
 use crate::percent;
 
 /// The event ID; required.
@@ -34,7 +34,7 @@ pub const JSON: &str = "application/json";
 /// The content type of structured mode.
 pub const STRUCTURED: &str = "application/vnd.mesh.event+json";
 
-/// The headers that map to fields of an event. All others are [`ExtraHeaders`].
+/// The headers that map to fields of an event.
 pub(super) const KNOWN: [&str; 10] = [
     EVENT_ID,
     SOURCE,
@@ -47,6 +47,14 @@ pub(super) const KNOWN: [&str; 10] = [
     TRACESTATE,
     BAGGAGE,
 ];
+
+/// Returns whether the protocol or a broker gives a header its meaning. All others are
+/// [`ExtraHeaders`].
+fn is_reserved(name: &str) -> bool {
+    let (timeout, replay) = (names::TIMEOUT_MS, names::REPLAY_ID);
+    let mut defined = KNOWN.into_iter().chain([timeout.as_str(), replay.as_str()]);
+    is_broker_header(name) || defined.any(|it| it.eq_ignore_ascii_case(name))
+}
 
 /// The headers of a received message.
 pub(super) struct Headers<'a>(pub(super) Vec<(&'a str, &'a str)>);
@@ -119,7 +127,8 @@ pub(super) fn check_line(name: &str, value: &str) -> Result<(), EventError> {
     }
 }
 
-/// Event headers that the protocol does not define. They are forwarded in order, in wire form.
+/// The headers of an event or a call that the protocol does not define. They are forwarded in order,
+/// in wire form.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtraHeaders(Vec<(String, String)>);
 
@@ -133,8 +142,8 @@ pub enum ExtraHeaderError {
         /// The byte offset of the error.
         offset: usize,
     },
-    /// The name is reserved for an event field or for the broker.
-    #[error("the header name is reserved for an event field or for the broker")]
+    /// The name is reserved for the protocol or for the broker.
+    #[error("the header name is reserved for the protocol or for the broker")]
     Reserved,
     /// An unencoded value contains CR, LF or NUL.
     #[error("header value: line break or NUL at offset {offset}")]
@@ -148,13 +157,23 @@ pub enum ExtraHeaderError {
 }
 
 impl ExtraHeaders {
+    /// Extracts the extra headers of a received message, and omits any that cannot be forwarded.
+    #[must_use]
+    pub fn read<'a>(headers: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut extra = Self::default();
+        for (name, value) in headers.into_iter().filter(|(name, _)| !is_reserved(name)) {
+            let _ = extra.insert_received(name, value);
+        }
+        extra
+    }
+
     /// Adds a header. The value is percent-encoded if the name starts with `x-`.
     ///
     /// # Errors
     /// Returns [`ExtraHeaderError`] if the name or the value is invalid.
     pub fn insert(&mut self, name: &str, text: &str) -> Result<(), ExtraHeaderError> {
         check_name(name)?;
-        if is_broker_header(name) || KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
+        if is_reserved(name) {
             return Err(ExtraHeaderError::Reserved);
         }
         self.push(name, text, encode_header)?;

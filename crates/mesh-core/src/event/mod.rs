@@ -37,9 +37,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::headers::{Headers, KNOWN, check_line};
+use self::headers::{Headers, check_line};
 use crate::json::{JsonError, JsonText, Members, ObjectWriter};
-use crate::message::{HeaderErrorKind, HeaderValue, PublishId, PublishIdError, is_broker_header};
+use crate::message::{HeaderErrorKind, HeaderValue, PublishId, PublishIdError};
 use crate::name::{ModuleName, NodeName};
 use crate::text::impl_text;
 use crate::time::{Timestamp, TimestampError};
@@ -50,7 +50,7 @@ pub use headers::{
     SCHEMA, SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
 };
 pub use pattern::{EventPattern, PatternError};
-pub use trace::{TraceContext, TraceParent, TraceParentError};
+pub use trace::{TraceContext, TraceContextError, TraceParent, TraceParentError};
 
 /// An event's metadata and data. The event name is part of the subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -350,20 +350,9 @@ fn build_event<'a>(
         causation: optional(causation).and_then(|found| EventId::new(found).ok()),
         schema: optional(schema).map(Cow::into_owned),
         trace: TraceContext::from_headers(headers),
-        extra: extra_headers(headers),
+        extra: ExtraHeaders::read(headers.0.iter().copied()),
         data,
     })
-}
-
-fn extra_headers(headers: &Headers<'_>) -> ExtraHeaders {
-    let mut extra = ExtraHeaders::default();
-    for &(name, value) in &headers.0 {
-        if !is_broker_header(name) && !KNOWN.iter().any(|known| known.eq_ignore_ascii_case(name)) {
-            // A header that cannot be forwarded is omitted.
-            let _ = extra.insert_received(name, value);
-        }
-    }
-    extra
 }
 
 /// Compares content types, ignoring parameters.

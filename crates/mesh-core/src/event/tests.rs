@@ -239,7 +239,7 @@ fn overlong_header_names_are_rejected() {
 
 #[test]
 fn event_header_names_are_known_message_headers() {
-    for name in KNOWN {
+    for name in headers::KNOWN {
         assert!(crate::message::HeaderName::known(name).is_some(), "{name}");
     }
 }

@@ -21,6 +21,26 @@ pub struct TraceContext {
     pub baggage: Option<String>,
 }
 
+/// The error returned by [`TraceContext::check`]. It omits the text, which may be personal data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TraceContextError {
+    /// `traceparent` is invalid.
+    #[error(transparent)]
+    Parent(#[from] TraceParentError),
+    /// `tracestate` is invalid, or has no `traceparent`.
+    #[error(
+        "tracestate: expected a traceparent, and up to 32 members like `key=value` in 512 bytes"
+    )]
+    State,
+    /// `baggage` is invalid.
+    #[error(
+        "baggage: expected up to 64 members like `key=value` in 8192 bytes, separated by commas; \
+         percent-encode each value, as in `user=Ann%20Lee`"
+    )]
+    Baggage,
+}
+
 impl TraceContext {
     /// The maximum size of a propagated `tracestate`, which may have 32 members.
     pub(crate) const MAX_STATE_BYTES: usize = 512;
@@ -69,6 +89,24 @@ impl TraceContext {
             tracestate: state.map(trim),
             baggage: baggage.map(trim),
         }
+    }
+
+    /// Checks that [`sanitised`](Self::sanitised) would discard nothing. An empty part counts as
+    /// absent.
+    ///
+    /// # Errors
+    /// Returns a [`TraceContextError`] that names the first invalid part.
+    pub fn check(&self) -> Result<(), TraceContextError> {
+        let [parent, state, baggage] = [&self.traceparent, &self.tracestate, &self.baggage]
+            .map(|part| part.as_deref().filter(|text| !text.is_empty()));
+        let parent = parent.map(TraceParent::from_str).transpose()?;
+        if state.is_some_and(|state| parent.is_none() || !is_tracestate(state)) {
+            return Err(TraceContextError::State);
+        }
+        if baggage.is_some_and(|baggage| !is_baggage(baggage)) {
+            return Err(TraceContextError::Baggage);
+        }
+        Ok(())
     }
 
     /// Returns `true` if no part is present.

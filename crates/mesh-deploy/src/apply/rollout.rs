@@ -50,7 +50,9 @@ pub(crate) struct Follower<'a> {
 impl<'a> Follower<'a> {
     pub(crate) fn new(project: &'a Project, mesh: &Mesh) -> Self {
         let runs = mesh.modules().filter_map(|module| module.manifest.run.as_ref());
-        let slowest = runs.map(|run| run.readiness.timeout + run.readiness.stable_for).max();
+        let slowest = runs
+            .map(|run| run.stop_timeout() + run.readiness.timeout + run.readiness.stable_for)
+            .max();
         Self {
             project,
             patience: project.timeout.saturating_add(slowest.unwrap_or_default()),

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use mesh_control::host::HostDir;
-use mesh_control::process::{Child, ProcessRuntime};
+use mesh_control::process::Child;
 use mesh_core::time::Backoff;
+use mesh_manifest::Run;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
 
@@ -18,8 +19,8 @@ use crate::project::Project;
 
 const RESTART_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(250), max: Duration::from_secs(10) };
-/// The time between SIGTERM and SIGKILL, in which a host stops its modules and reports.
-const STOP_GRACE: Duration = ProcessRuntime::STOP_GRACE.saturating_add(Duration::from_secs(20));
+/// The time for a process to exit. A host has it after its modules have stopped, to send a last report.
+const STOP_GRACE: Duration = Duration::from_secs(20);
 
 /// What [`Project::up`] runs beside the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,13 +108,24 @@ impl Supervised {
     /// Stops the service. Drop the future of [`supervise`](Self::supervise) first.
     pub(super) async fn stop(&self) {
         match self.instance.lock().await.take() {
-            Some(Instance::Process(mut child)) => _ = child.stop(STOP_GRACE).await,
+            Some(Instance::Process(mut child)) => _ = child.stop(self.stop_timeout()).await,
             Some(Instance::Task(task, stop)) => {
                 drop(stop);
                 let _ = task.await;
             }
             None => {}
         }
+    }
+
+    /// Returns the time between SIGTERM and SIGKILL. A host first waits for its slowest module.
+    fn stop_timeout(&self) -> Duration {
+        let applied = match self.service {
+            Service::Host => self.project.applied().ok().flatten(),
+            Service::Controller => return STOP_GRACE,
+        };
+        let modules = applied.iter().flat_map(|files| files.mesh().modules());
+        let timeouts = modules.filter_map(|it| it.manifest.run.as_ref()).map(Run::stop_timeout);
+        timeouts.fold(Run::default().stop_timeout(), Duration::max) + STOP_GRACE
     }
 }
 

@@ -37,6 +37,16 @@ fn readiness_is_declared_in_milliseconds() {
 }
 
 #[test]
+fn host_is_told_only_a_shutdown_timeout_that_is_not_the_default() {
+    for (timeout, declared, stop) in [("8s", None, 23), ("2m", Some(120_000), 135)] {
+        let table = format!("command = ['m']\n[delivery]\nshutdown_timeout = '{timeout}'");
+        let json = serde_json::to_value(module(&manifest(&table)).run).unwrap();
+        assert_eq!(json["shutdownTimeoutMs"].as_u64(), declared);
+        assert_eq!(serde_json::from_value::<Run>(json).unwrap().stop_timeout().as_secs(), stop);
+    }
+}
+
+#[test]
 fn invalid_run_tables_have_one_error() {
     for (run, field, code) in [
         ("", "run.command", "missing-key"),

@@ -99,8 +99,32 @@ async fn invalid_trace_headers_are_dropped_and_the_event_is_handled() {
         assert_eq!((sent.tracestate, sent.baggage), (None, None));
     }
     let invalid = [("traceparent", "x"), ("tracestate", "é"), ("baggage", " a=b\t")];
-    fixture.mail.publish(event_with_trace(TraceContext::read(invalid)), &()).await.unwrap();
+    let received = TraceContext::read(invalid).sanitised();
+    fixture.mail.publish(event_with_trace(received), &()).await.unwrap();
     assert_eq!(trace_of(&fixture, "mail.sent").await, TraceContext::read([("baggage", "a=b")]));
+}
+
+#[tokio::test]
+async fn callers_own_invalid_trace_fails_a_publish_or_a_request() {
+    let fixture = start(None).await;
+    let audit = fixture.audit().build().unwrap();
+    for (name, value) in
+        [("traceparent", "x"), ("tracestate", STATE), ("baggage", "tenant=acme,user=Ann Lee")]
+    {
+        let trace = TraceContext::read([(name, value)]);
+        let context = crate::HandlerContext { trace: trace.clone(), ..Default::default() };
+        let event = OutgoingEvent::try_from("sent").unwrap();
+        for event in [event.clone().trace_context(trace.clone()), event.context(context.clone())] {
+            let error = fixture.mail.publish(event, &()).await.unwrap_err();
+            assert!(error.to_string().starts_with(name), "{error}");
+        }
+        let request = ToolRequest::try_from("mail.send").unwrap();
+        for request in [request.clone().trace_context(trace), request.context(context)] {
+            let error = audit.request::<_, _, bool>(request, &()).await.unwrap_err();
+            assert!(error.to_string().starts_with(name), "{error}");
+        }
+    }
+    assert_eq!(fixture.stored_events().await, 0);
 }
 
 #[tokio::test]

@@ -59,6 +59,7 @@ struct Module {
     child: tokio::sync::Mutex<Child>,
     artefact: Option<PathBuf>,
     ready_file: PathBuf,
+    stop_timeout: Duration,
     /// The tools whose last call succeeded in the previous process.
     proven_tools: Vec<ToolName>,
     /// Passed on to the module's next process.
@@ -67,9 +68,6 @@ struct Module {
 }
 
 impl ProcessRuntime {
-    /// The time between SIGTERM and SIGKILL, in which a module can close its broker.
-    pub const STOP_GRACE: Duration = Duration::from_secs(15);
-
     /// Creates a runtime that installs artefacts in `artefacts_dir`, which must hold nothing else.
     #[must_use]
     pub fn new(artefacts_dir: impl Into<PathBuf>) -> Self {
@@ -171,16 +169,22 @@ impl Runtime for ProcessRuntime {
         command.stdout(pipe.try_clone()?).stderr(pipe);
         let program = command.get_program().display().to_string();
         let child = Child::spawn(command).map_err(|e| format!("cannot start {program}: {e}"))?;
-        let ready_file = process.ready_file.clone();
-        let module =
-            Module { child: child.into(), artefact, ready_file, proven_tools, output, reader };
+        let module = Module {
+            child: child.into(),
+            artefact,
+            ready_file: process.ready_file.clone(),
+            stop_timeout: process.run.stop_timeout(),
+            proven_tools,
+            output,
+            reader,
+        };
         self.modules.lock().insert(process.name.clone(), Arc::new(module));
         Ok(())
     }
 
     async fn stop(&self, name: &ModuleName) {
         if let Some(module) = self.module(name) {
-            module.child.lock().await.stop(Self::STOP_GRACE).await;
+            module.child.lock().await.stop(module.stop_timeout).await;
             module.finish_reading().await;
             self.modules.lock().remove(name);
         }

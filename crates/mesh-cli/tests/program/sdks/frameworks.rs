@@ -94,6 +94,16 @@ impl Shop {
         response
     }
 
+    /// Checks the pages while the broker is stopped, and then starts it.
+    async fn serve_without_broker(&self, orders: std::ops::Range<u32>) {
+        assert_contains(&self.send("GET /healthz", "").await, "200 OK");
+        let order = r#"{"id":0,"article":"lamp"}"#;
+        assert_contains(&self.send("POST /orders", order).await, "HTTP/1.1 50");
+        self.expect_log("while connecting to the broker", 1).await;
+        self.server.start().await.unwrap();
+        self.place_orders(orders).await;
+    }
+
     async fn place_orders(&self, ids: std::ops::Range<u32>) {
         for id in ids {
             let order = json!({ "id": id, "article": "lamp" }).to_string();
@@ -113,7 +123,7 @@ async fn terminate(mut server: Module) -> Option<i32> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
-async fn full_tier_fastapi_runs_on_two_workers_and_stops_without_a_broker() {
+async fn full_tier_fastapi_runs_on_two_workers_and_serves_without_a_broker() {
     let shop = Shop::new(Sdk::Python).await;
     let mut tests = shop.bus.command(&python("-m pytest test_shop_fastapi.py"));
     assert_contains(&run(tests.env_remove("MESH_URL")), "1 passed");
@@ -123,15 +133,17 @@ async fn full_tier_fastapi_runs_on_two_workers_and_stops_without_a_broker() {
     let web = shop.spawn(&python(&uvicorn));
     shop.expect_log("Application startup complete", 2).await;
     shop.place_orders(0..20).await;
+    wait_until(async || shop.send("GET /healthz/mesh", "").await.contains("200 OK")).await;
     assert_eq!(shop.bus.mesh("tool call shop.price"), "250\n");
-    assert_contains(&shop.send("GET /readyz", "").await, "200 OK");
     assert_eq!(terminate(web).await, Some(0));
     shop.expect_log("Application shutdown complete", 2).await;
 
     shop.server.stop().await.unwrap();
     let web = shop.spawn(&python(&uvicorn));
-    shop.expect_log("waiting for the broker", 4).await;
-    terminate(web).await;
+    shop.expect_log("Application startup complete", 2).await;
+    assert_contains(&shop.send("GET /healthz/mesh", "").await, "503 Service");
+    shop.serve_without_broker(20..40).await;
+    assert_eq!(terminate(web).await, Some(0));
 }
 
 /// These include the shutdown of a process whose forked children are still running.
@@ -247,8 +259,9 @@ async fn full_tier_express_and_both_test_runners_run_the_guides() {
     assert_contains(&report, "2 passed");
 
     let _stock = shop.bus.start_until_subscribed(&node("--import tsx stock.mts")).await;
+    shop.server.stop().await.unwrap();
     let web = shop.spawn(&node("--import tsx shop_express.mts"));
-    shop.place_orders(0..20).await;
+    shop.serve_without_broker(0..20).await;
     assert_eq!(shop.bus.mesh("tool call shop.price"), "250\n");
     assert_eq!(terminate(web).await, Some(0));
 }

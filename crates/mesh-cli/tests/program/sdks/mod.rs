@@ -3,6 +3,7 @@
 
 mod artefacts;
 mod frameworks;
+mod round_trip;
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -236,7 +237,7 @@ async fn follow_guide(sdk: Sdk) {
     let (module, tests, passed) = match sdk {
         Sdk::TypeScript => {
             bus.install_package("");
-            for file in ["stock.mjs", "billing.mjs", "billing.test.mjs"] {
+            for file in ["stock.mjs", "billing.mjs", "billing.test.mjs", "tenant.mjs"] {
                 let compiled = TYPESCRIPT.join("build/test").join(file);
                 fs::copy(compiled, bus.dir.path().join(file)).unwrap();
             }
@@ -253,6 +254,12 @@ async fn follow_guide(sdk: Sdk) {
     assert_contains(&run(bus.command(&tests).env_remove("MESH_URL")), passed);
     let manifest = run(bus.command(&module).env("MESH_PRINT_MANIFEST", "1"));
     assert_contains(&manifest, "emits = [\"reserved\"]\nconsumes = [\"shop.order.placed\"]");
+
+    let tenant =
+        module.iter().map(|word| word.to_string_lossy().replace("stock.", "tenant.").into());
+    let mut tenant = bus.spawn(&Vec::from_iter(tenant));
+    bus.expect("sending mail for Acme Ltd").await;
+    assert_eq!(tenant.wait().await, Some(0));
 
     let mut stock = bus.start_until_subscribed(&module).await;
     bus.mesh(r#"event publish shop.order.placed {"id":"seven"}"#);

@@ -51,6 +51,21 @@ async fn full_tier_push_is_held_while_the_store_is_stopped_and_then_applies_once
     block_until(|| !is_running(plane.pid("n2.web")));
 }
 
+#[test]
+#[ignore = "full tier"]
+fn full_tier_host_waits_for_a_raised_shutdown_timeout() {
+    let mut plane = Plane::on_nats();
+    // By default, the host would kill this after 23 s.
+    let script = r#"trap "sleep 25; echo finished >> $PROBE_LOGS/job; exit" TERM
+        echo started >> $PROBE_LOGS/job; sleep 3600 & wait"#;
+    let run = format!("command = ['sh', '-c', {script:?}]\nsignals_ready = false");
+    plane.assign_with("job", "1", &["n1"], "delivery.shutdown_timeout = '1m'", &run);
+    plane.start();
+    plane.expect("job", "started");
+    assert_eq!(plane.stop("n1", Signal::TERM), Some(0));
+    assert_eq!(plane.log("job"), "started\nfinished\n");
+}
+
 /// Returns the sequence number and the message of the declaration that is stored for `n2`.
 async fn declaration(controller: &Connection) -> (u64, Message) {
     let position = Position::LastBySubject("mesh.node.n2.declare".parse().unwrap());

@@ -1,0 +1,113 @@
+// Converts between JSON text and values, without the silent changes of `JSON.parse` and `JSON.stringify`.
+//
+// Those two are still used wherever they are exact, because they are several times as fast. Only an integer beyond
+// ±(2⁵³ − 1) needs lossless-json, which is loaded when the first one is seen.
+
+"use strict";
+
+const { MeshError } = require("./errors.js");
+
+/** The limit of the protocol. */
+const MAX_DEPTH = 128;
+/** Matches each integer that may be unsafe, and rarely text in a string. */
+const LONG_INTEGER = /(?:^|[\s,:[-])\d{16}/;
+
+class RawJson {
+  /** @param {string} text */
+  constructor(text) {
+    this.text = text;
+  }
+}
+
+/**
+ * Parses a payload. An integer that a number cannot hold safely becomes a bigint.
+ *
+ * @param {string} text
+ * @returns {any}
+ */
+function decode(text) {
+  if (!LONG_INTEGER.test(text)) return JSON.parse(text);
+  const { isInteger, parse } = require("lossless-json");
+  return parse(text, null, {
+    parseNumber: (digits) => (isInteger(digits) && !Number.isSafeInteger(+digits) ? BigInt(digits) : +digits),
+    onDuplicateKey: ({ newValue }) => newValue,
+  });
+}
+
+/**
+ * Serialises a payload, or refuses it.
+ *
+ * @param {unknown} value
+ * @returns {string}
+ */
+function encode(value) {
+  if (value instanceof RawJson) return value.text;
+  if (!inspect(value ?? null, "the payload")) return JSON.stringify(value ?? null);
+  // Such a number may have been rounded already. With an exponent, no receiver takes it for an exact integer.
+  const withExponent = { test: isUnsafeInteger, stringify: (/** @type {any} */ number) => number.toExponential() };
+  return /** @type {string} */ (require("lossless-json").stringify(value, undefined, undefined, [withExponent]));
+}
+
+/** @param {unknown} value */
+function isUnsafeInteger(value) {
+  return Number.isInteger(value) && !Number.isSafeInteger(value);
+}
+
+/**
+ * Checks that JSON can hold a value, and returns whether it contains a bigint or an unsafe integer.
+ *
+ * @param {unknown} root
+ * @param {string} name What the error calls the value.
+ */
+function inspect(root, name) {
+  /** @type {(string | number)[]} */
+  const path = [];
+  let hasLargeInteger = false;
+
+  /** @param {any} given */
+  function visit(given) {
+    const hasConversion =
+      typeof given === "object" && typeof given?.toJSON === "function" && !ArrayBuffer.isView(given);
+    const value = hasConversion ? given.toJSON() : given;
+    const lost = given instanceof Date && value === null ? "invalid Date" : lostType(value);
+    if (lost) throw new Error(`JSON has no ${lost}${path.length > 0 ? `, at ${path.join(".")}` : ""}`);
+    hasLargeInteger ||= typeof value === "bigint" || isUnsafeInteger(value);
+    if (typeof value !== "object" || value === null) return;
+
+    if (path.length === MAX_DEPTH) throw new Error(`it is circular, or nested deeper than ${MAX_DEPTH}`);
+    const isArray = Array.isArray(value);
+    for (const key of isArray ? value.keys() : Object.keys(value)) {
+      path.push(key);
+      // An undefined property is the same as an absent one.
+      if (isArray || value[key] !== undefined) visit(value[key]);
+      path.pop();
+    }
+  }
+
+  try {
+    visit(root);
+  } catch (error) {
+    throw new MeshError("invalid", `cannot serialise ${name}: ${error instanceof Error ? error.message : error}`);
+  }
+  return hasLargeInteger;
+}
+
+/**
+ * Names the type of a value that `JSON.stringify` would drop, or turn into `null` or an object without its content.
+ *
+ * @param {any} value
+ */
+function lostType(value) {
+  const type = typeof value;
+  if (type === "number") return Number.isFinite(value) ? undefined : String(value);
+  if (type === "undefined" || type === "function" || type === "symbol") return type;
+  if (type !== "object" || value === null || Array.isArray(value)) return undefined;
+  // These tests also work for an object of another realm, such as Jest's.
+  const prototype = Object.getPrototypeOf(value);
+  if (prototype === null || Object.getPrototypeOf(prototype) === null) return undefined;
+  const isOrdinary = Object.prototype.toString.call(value) === "[object Object]" && !(value instanceof RawJson);
+  // An instance without properties keeps its content in private fields.
+  return isOrdinary && Object.keys(value).length > 0 ? undefined : value.constructor?.name || "such object";
+}
+
+module.exports = { decode, encode, inspect, RawJson };
