@@ -2,7 +2,7 @@
 //!
 //! Start `nats-server -js` or RabbitMQ, and run
 //! `MESH_URL=nats://localhost:4222 cargo run -p mesh-examples --example embed_in_axum`.
-#![expect(clippy::print_stdout, reason = "examples print their results")]
+#![expect(clippy::print_stderr, reason = "`MESH_PRINT_MANIFEST=1` uses standard output")]
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -73,7 +73,7 @@ async fn main() -> Result {
         .with_state(Arc::clone(&mesh));
 
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    println!("try: curl -X POST http://{}/orders/7", listener.local_addr()?);
+    eprintln!("try: curl -X POST http://{}/orders/7", listener.local_addr()?);
     let server = axum::serve(listener, router).with_graceful_shutdown(shutdown_signal()?);
     let mut server = pin!(server.into_future());
     let shop = tokio::select! {

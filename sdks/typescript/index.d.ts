@@ -70,9 +70,10 @@ export class Service {
   /**
    * Like {@link start}, but does not wait for the broker, so that a web server can serve its other
    * pages. Until the service has connected, it is unhealthy, and a publish or a call waits up to its
-   * timeout. A refused credential is logged, and tried again every 5 s.
+   * timeout. A refused credential is logged, and tried again every 5 s. A mistake in the code that
+   * shows only once the service has connected, such as an invalid `orderedBy`, ends the process.
    *
-   * @throws {MeshError} If `mesh` is missing, or a name or a setting is invalid.
+   * @throws {MeshError} If `mesh` is missing, or the service's manifest would be invalid.
    */
   startInBackground(): Promise<void>;
 
@@ -227,16 +228,17 @@ export interface Broker {
   readonly module: string;
 
   /**
-   * Resolves after {@link close}, and rejects if the runtime dies. That ends the process with status
-   * 1, unless the application handles the rejection and calls {@link close} within `graceMs`.
+   * Resolves after {@link close}, and rejects if the runtime dies. If nothing handles that, the
+   * process exits with status 1. One that keeps running without calling {@link close} does so after
+   * `graceMs`.
    */
   readonly closed: Promise<void>;
 
   /**
    * Publishes one of the manifest's `emits`, and waits until the broker has stored it.
    *
-   * In an event handler, the ID is derived from the handled event and `data`. If the handler is
-   * retried and publishes the same data again, consumers skip it as a duplicate.
+   * In an event handler, the ID is derived from the handled event, `data`, the headers and the
+   * baggage. If the handler is retried and publishes the same again, consumers skip it as a duplicate.
    *
    * ```ts
    * await broker.publish("order.placed", { id: 7 });
@@ -374,7 +376,8 @@ export type MessageHeaders = Readonly<Record<string, string>>;
 
 /**
  * The cause and the W3C trace context that a handler's publishes and requests inherit. `null` removes
- * an inherited value. An invalid one is refused, so percent-encode the values in `baggage`.
+ * an inherited value, but not a tracer's `traceparent`. An invalid one is refused, so percent-encode
+ * the values in `baggage`.
  */
 export interface Context {
   causationId?: string | null;
@@ -392,7 +395,7 @@ interface Received {
   readonly context: Context;
   /**
    * Aborted when the handler must stop, or when a tool's caller has timed out. Pass it to anything
-   * slow. The broker's own methods observe it automatically.
+   * slow. The broker's own methods observe it automatically. It is a getter, which `...` does not copy.
    *
    * A cancelled handler that returns has succeeded only if it has never read this property, and none
    * of its publishes or calls was aborted.

@@ -80,9 +80,9 @@ async fn run_url_examples(url: &str) {
     let no_broker = format!("nats://{}", unused.address());
     for (url, placed) in [(url, " 202 "), (&no_broker, " 503 ")] {
         let mut server = tokio::process::Command::from(example("embed_in_axum"));
-        server.envs(environment).env("MESH_URL", url).stdout(Stdio::piped()).kill_on_drop(true);
+        server.envs(environment).env("MESH_URL", url).stderr(Stdio::piped()).kill_on_drop(true);
         let mut server = server.spawn().unwrap();
-        let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+        let mut lines = BufReader::new(server.stderr.take().unwrap()).lines();
         let line = lines.next_line().await.unwrap().unwrap();
         for (request, status) in [("POST /orders/7", placed), ("GET /stock/lamp", " 503 ")] {
             wait_until(async || {

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
 from types import FrameType
-from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack
+from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack, cast
 
 from ._errors import MeshError, Reject, Retry, ToolFailure
 from ._payloads import Undecodable, encode
@@ -56,7 +56,7 @@ if sys.platform != "win32":
 class _Run:
     """The handler on whose behalf a task or a thread is running."""
 
-    id: int | None
+    broker: "Broker"
     context: Context
     task: "asyncio.Task[object]" = dataclasses.field(init=False)
     is_affected: bool = False
@@ -66,7 +66,16 @@ class _Run:
         self.is_affected |= self.task.cancel()
 
 
-_NO_RUN = _Run(None, Context())
+# All brokers share this, because a handler can publish through another service.
+_current_run = ContextVar[_Run | None]("current_run", default=None)
+
+
+def inherited_context(broker: "Broker | None") -> Context:
+    """Returns what a publish or a call inherits. The ID of the run means nothing to another broker's runtime."""
+    run = _current_run.get()
+    if run is None:
+        return {}
+    return run.context if run.broker is broker else cast(Context, {**run.context, "run": None})
 
 
 class Options(TypedDict, total=False):
@@ -145,6 +154,8 @@ def check_options(options: Options) -> None:
             raise MeshError(
                 "invalid", f"unknown option `{name}`; expected one of: {', '.join(Options.__annotations__)}"
             )
+    for duration in options.get("grace"), options.get("publish_timeout"):
+        millis(duration)
 
 
 async def start_runtime(options: Options) -> "Broker":
@@ -172,7 +183,6 @@ class Broker:
         self._handlers: list[tuple[Callable[[Any], object], str]] = []
         # The running handlers, by the ID of the runtime's request.
         self._runs: dict[int, _Run] = {}
-        self._current_run = ContextVar("current_run", default=_NO_RUN)
         # The signals that `run` is handling.
         self._signals: list[signal.Signals] = []
         self._closing: asyncio.Task[None] | None = None
@@ -197,8 +207,8 @@ class Broker:
         Anything else is refused, as are NaN and a dict in which two keys have the same text.
 
         Consumers skip an event whose name and `id` they have handled, so an `id` must be unique among the events of
-        one name. In an event handler, the default is derived from the handled event and `data`, so a retry that
-        publishes the same data causes no duplicate. Elsewhere it is random.
+        one name. In an event handler, the default is derived from the handled event, `data`, the headers and
+        the baggage, so a retry that publishes the same causes no duplicate. Elsewhere it is random.
 
         `headers` are the sender's own, such as `x-tenant`, and a handler does not pass them on by itself. Names arrive
         in lowercase, and those of the protocol and the brokers are refused. `context` overrides the active trace, and
@@ -207,7 +217,7 @@ class Broker:
         Raises:
             MeshError: After `timed_out`, `disconnected`, `no_quorum`, `full` or `runtime`, the event may be stored.
         """
-        with span("publish", full_name(self.module, event), context, self._current_run.get().context) as trace:
+        with span("publish", full_name(self.module, event), context, inherited_context(self)) as trace:
             params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, await self._runtime.request("publish", params))
 
@@ -263,7 +273,7 @@ class Broker:
         context: Context | None = None,
     ) -> str:
         """Like `request`, but returns the output as JSON text."""
-        with span("request", tool, context, self._current_run.get().context) as trace:
+        with span("request", tool, context, inherited_context(self)) as trace:
             params = request_params(tool, input, timeout, headers) | trace
             output: str = (await self._runtime.request("request", params))["body"]
             return output
@@ -317,7 +327,7 @@ class Broker:
         if self._runtime.is_inherited or self._loop.is_closed():
             return
         self._runtime.check_usable()
-        if self._current_run.get().id in self._runs:
+        if (run := _current_run.get()) and run.broker is self and not run.task.done():
             # Closing waits for the handlers, so a handler cannot wait for it.
             self._loop.call_soon_threadsafe(self._start_closing, timeout)
         else:
@@ -373,14 +383,16 @@ class Broker:
             if reason.kind != "closed" and self.module:
                 logger.error("%s", reason)
                 # An application that has not noticed would keep running without receiving anything.
-                self._loop.call_later(self._grace, lambda: self._closing or _exit(str(reason)))
+                self._loop.call_later(self._grace, lambda: self._closing or exit_process(str(reason)))
             return reason
         finally:
             # The broker redelivers the handlers' events once the runtime has gone, so they must stop first.
             if self._runs:
                 for run in self._runs.values():
                     run.cancel()
-                self._loop.call_later(self._grace, lambda: self._runs and _exit("a cancelled handler has not stopped"))
+                self._loop.call_later(
+                    self._grace, lambda: self._runs and exit_process("a cancelled handler has not stopped")
+                )
                 await asyncio.wait([run.task for run in self._runs.values()])
             self._runtime.end()
 
@@ -402,16 +414,16 @@ class Broker:
             case "cancel" if run := self._runs.get(params["id"]):
                 run.cancel()
             case "exit":
-                _exit(params["message"])
+                exit_process(params["message"])
 
     def _start_handler(
         self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
         handler, name = self._handlers[request["params"]["handler"]]
-        run = self._runs[request["id"]] = _Run(request["id"], received.context)
+        run = self._runs[request["id"]] = _Run(self, received.context)
 
         async def execute() -> object:
-            self._current_run.set(run)
+            _current_run.set(run)
             if isinstance(received, Event):
                 running = span("process", f"{received.module}.{received.name}", received.context, {}, received.id)
             else:
@@ -473,7 +485,14 @@ async def _call(handler: Callable[[Any], object], received: object, run: _Run) -
 
 
 async def _call_in_thread(handler: Callable[[Any], object], received: object, run: _Run) -> object:
-    thread = asyncio.wrap_future(_threads.submit(copy_context().run, handler, received))
+    def call() -> object:
+        try:
+            return handler(received)
+        except StopIteration as error:
+            # An asyncio future cannot hold this exception, and would never be done.
+            raise RuntimeError("the handler raised StopIteration") from error
+
+    thread = asyncio.wrap_future(_threads.submit(copy_context().run, call))
     try:
         return await asyncio.shield(thread)
     except asyncio.CancelledError:
@@ -556,7 +575,7 @@ def build(cls: Callable[..., T], fields: Message) -> T:
     return cls(*(fields[name] for name in _wire_names(cls)))
 
 
-def _exit(reason: str) -> NoReturn:
+def exit_process(reason: str) -> NoReturn:
     """Ends the process, which is the only way to stop a handler that ignores its cancellation."""
     logger.critical("exiting, because %s", reason)
     os._exit(1)

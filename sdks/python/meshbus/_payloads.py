@@ -183,8 +183,10 @@ def _union(members: list[Converter], types: tuple[Any, ...]) -> Converter:
 def _retained(match: Any, value: Any) -> int:
     """Ranks the members of a union by how much of `value` they keep. Each ignores the fields of the others."""
     if dataclasses.is_dataclass(match):
-        return sum(field.name in value for field in dataclasses.fields(match))
-    if isinstance(match, list | tuple):
+        match = {field.name: getattr(match, field.name, None) for field in dataclasses.fields(match)}
+    if isinstance(match, dict) and isinstance(value, dict):
+        return sum(1 + _retained(match[key], value[key]) for key in match.keys() & value.keys())
+    if isinstance(match, list | tuple) and isinstance(value, list):
         return sum(map(_retained, match, value))
     return type(match) is type(value)
 

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import inspect
+import itertools
 import os
 import signal
 import sys
@@ -11,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Self, TypeVar, Unpack
 
 from ._blocking import RECONNECT_DELAY, BlockingClient, render_manifest
-from ._broker import Broker, Options, check_handler, check_options, logger, start_runtime, until_signal
+from ._broker import Broker, Options, check_handler, check_options, exit_process, logger, start_runtime, until_signal
 from ._errors import MeshError
 from ._payloads import decoder, encode
 from ._runtime import Message
@@ -154,7 +155,7 @@ class Service:
                 if schema := json_schema(type, "validation" if of == "input" else "serialization"):
                     schemas.append({"of": of, "name": name, "text": encode(schema)})
             except Exception as error:
-                logger.warning("omitting a schema of %s: %s", name, error)
+                logger.warning("omitting the schema for the %s of %s: %s", of, name, error)
         return render_manifest({"service": self._declaration(), "schemas": schemas}, self._options)
 
     def run(self) -> None:
@@ -170,22 +171,23 @@ class Service:
                 ...
 
         Until the service has connected, it is unhealthy, and a publish or a call waits up to its timeout. A refused
-        credential is logged, and tried again every 5 s.
+        credential is logged, and tried again every 5 s. A mistake in the code that shows only once the service has
+        connected, such as an invalid `ordered_by`, ends the process.
 
         Raises:
-            MeshError: `mesh` is missing, or a name or a setting is invalid.
+            MeshError: `mesh` is missing, or the service's manifest would be invalid.
         """
         if self._is_in_test_mesh:
             yield self
             return
         steps = await self._prepare(in_memory=False)
         try:
-            # This finds the mistakes that no retry can cure.
+            # This fails if the declaration is invalid.
             await self.broker._runtime.request("manifest", {"service": self._declaration()})
             self.broker.module = self.name
             starting = asyncio.create_task(self._retry_each(steps))
             try:
-                # The first step must be sent before any publish.
+                # The first step tells the runtime how long a publish may wait.
                 await asyncio.sleep(0)
                 yield self
             finally:
@@ -244,6 +246,10 @@ class Service:
             except MeshError as error:
                 if error.kind in ("closed", "runtime"):
                     return
+                # Only a change to the code or the installation can cure these.
+                is_connected = self.broker.node != ""
+                if error.kind == "unsupported" or (error.kind == "invalid" and is_connected):
+                    exit_process(f"{self.name} cannot start: {error}")
                 if str(error) != logged:
                     logged = str(error)
                     logger.error("%s has not started, and tries again: %s", self.name, error)
@@ -292,19 +298,24 @@ def _check_name(name: object) -> None:
 def with_payload(handler: Callable[..., object], received: type[Event | ToolCall]) -> Callable[[Any], object]:
     """Adapts a handler that takes a payload, what was `received`, or both, to one that takes the latter."""
     check_handler(handler)
-    parameters = list(inspect.signature(handler, eval_str=True).parameters.values())
+    declared = list(inspect.signature(handler, eval_str=True).parameters.values())
     envelopes = (received, received | None)
     # Further parameters keep their defaults.
-    parameters[1:] = [it for it in parameters[1:] if it.default is it.empty or it.annotation in envelopes]
+    parameters = declared[:1] + [it for it in declared[1:] if it.default is it.empty or it.annotation in envelopes]
     annotations = [Any if it.annotation is it.empty else it.annotation for it in parameters]
     takes_payload = bool(annotations) and annotations[0] not in envelopes
     decode = decoder(annotations.pop(0), "data" if received is Event else "input") if takes_payload else None
     if len(annotations) > 1 or any(it not in (*envelopes, Any) for it in annotations):
         raise MeshError("invalid", f"{handler} must take the payload, the {received.__name__}, or both in that order")
 
+    # A decorator may have renamed the parameters, so a name is used only where a position cannot be.
+    is_named = [it.kind is it.KEYWORD_ONLY or it is not declared[index] for index, it in enumerate(parameters)]
+    names = [it.name for it in itertools.compress(parameters, is_named)]
+
     def call(message: Event | ToolCall) -> Any:
-        payload = [decode(message.json)] if decode else []
-        return handler(*payload, message) if annotations else handler(*payload)
+        arguments = ([decode(message.json)] if decode else []) + ([message] if annotations else [])
+        positional = len(arguments) - len(names)
+        return handler(*arguments[:positional], **dict(zip(names, arguments[positional:], strict=True)))
 
     async def call_async(message: Event | ToolCall) -> object:
         return await call(message)

@@ -10,7 +10,8 @@ from typing import Any, TypedDict
 class Context(TypedDict, total=False):
     """The cause and the W3C trace context that a handler's publishes and requests inherit.
 
-    None removes an inherited value. An invalid one is refused, so percent-encode the values in `baggage`.
+    None removes an inherited value, but not a tracer's `traceparent`. An invalid one is refused, so percent-encode the
+    values in `baggage`.
     """
 
     causationId: str | None

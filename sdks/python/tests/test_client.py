@@ -107,7 +107,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual((await fail(9 << 20)).code, "MESH.HANDLER_FAILED")
         self.assertTrue((await broker.health()).healthy)
 
-    async def test_cause_and_trace_pass_through_a_call(self) -> None:
+    async def test_cause_and_trace_pass_through_a_call_of_another_service(self) -> None:
         broker, peer = await self.start()
         received = asyncio.Queue[Event]()
 
@@ -115,7 +115,8 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             await asyncio.create_task(peer.publish("b", None))
 
         await peer.handle("t", tool)
-        await broker.subscribe(f"{broker.module}.a", lambda _: broker.request(f"{peer.module}.t", None))
+        other = Service(f"{broker.module}-other", calls=[f"{peer.module}.t"])
+        await broker.subscribe(f"{broker.module}.a", lambda _: other.blocking.request(f"{peer.module}.t", None))
         await broker.subscribe(f"{peer.module}.b", received.put)
         cause = await broker.publish("a", None, context={"traceparent": f"{TRACE}-00f067aa0ba902b7-01"})
         event = await asyncio.wait_for(received.get(), 60)
@@ -173,7 +174,9 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
         # The runtime does not wait by itself for a store that it cannot create.
         blocked = Path(f"m{uuid.uuid4()}")
         blocked.touch()
-        shop = Service(blocked.name, emits=["a"], calls=["b.c"], env={"MESH_STATE": blocked.name}, publish_timeout=60)
+        address = self.reserve_address()
+        env = {"MESH_STATE": blocked.name}
+        shop = Service(blocked.name, emits=["a"], calls=["b.c"], env=env, publish_timeout=60, endpoints=address)
         shop.serve("t")(lambda: 1)
         self.enterContext(unittest.mock.patch("meshbus._service.RECONNECT_DELAY", 0.05))
         log = self.enterContext(self.assertLogs("meshbus"))
@@ -184,6 +187,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             self.assertFalse((await shop.broker.health()).healthy)
             while not log.output:
                 await asyncio.sleep(0.01)
+            self.assertEqual([await get(address, "/livez"), await get(address, "/readyz")], ["live\n", "503"])
             blocked.unlink()
             await published
             while not (await shop.broker.health()).healthy:

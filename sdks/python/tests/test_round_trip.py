@@ -28,7 +28,7 @@ class Box:
 
 
 class Price(BaseModel):
-    amount: Any
+    amount: int | float
 
 
 class Colour(Enum):
@@ -68,15 +68,17 @@ SCALARS = st.one_of(
 )
 NOT_JSON = [math.nan, math.inf, Price(amount=math.nan), "\ud800", b"a", {1}, ValueError("a"), print, {1: 2, "1": 3}]
 VALUES = st.recursive(sometimes(NOT_JSON, SCALARS), containers, max_leaves=8)
+NOT_HEADERS = [{"x-event-id": "a"}, {"x a": ""}, {"x-a": 1}, {"x-a": "", "X-A": ""}, "x-a"]
 HEADERS = sometimes(
-    [{"x-event-id": "a"}, {"x a": ""}, {"x-a": 1}, {"x-a": "", "X-A": ""}, "x-a"],
+    NOT_HEADERS,
     st.dictionaries(st.from_regex("x-a[a-z0-9-]{0,8}", fullmatch=True), st.text(), max_size=3).map(
         lambda headers: Case({name.upper(): value for name, value in headers.items()}, headers)
     ),
 )
 MEMBER = "[a-z]{1,8}=([a-z+=]|%20){0,8}(;ttl=1)?"
+NOT_BAGGAGE = ["tenant=acme,user=Ann Lee", "user=Zoë", "acme", {"tenant": "acme"}]
 BAGGAGE = sometimes(
-    ["tenant=acme,user=Ann Lee", "user=Zoë", "acme", {"tenant": "acme"}],
+    NOT_BAGGAGE,
     unchanged(st.none() | st.from_regex(f"{MEMBER}(,{MEMBER}){{0,2}}", fullmatch=True)),
 )
 
@@ -104,6 +106,14 @@ class RoundTripTest(unittest.TestCase):
     def test_round_trip(self, value: Case, headers: Case, baggage: Case, schema: str) -> None:
         self.runner.run(asyncio.wait_for(self.check(value, headers, baggage, schema), 60))
 
+    def test_each_invalid_example_is_refused(self) -> None:
+        for position, examples in enumerate[list[Any]]([NOT_JSON, NOT_HEADERS, NOT_BAGGAGE]):
+            for invalid in examples:
+                value, headers, baggage = (
+                    Case(invalid, None, False) if it == position else Case(None) for it in range(3)
+                )
+                self.runner.run(self.check(value, headers, baggage, "1"))
+
     async def check(self, value: Case, headers: Case, baggage: Case, schema: str) -> None:
         options: Any = {"headers": headers.given, "context": {"baggage": baggage.given}}
         id = str(uuid.uuid4())
@@ -114,7 +124,7 @@ class RoundTripTest(unittest.TestCase):
         )
         if not (value.is_valid and headers.is_valid and baggage.is_valid):
             kinds = [it.kind if isinstance(it, MeshError) else it for it in (published, *replies)]
-            self.assertEqual(kinds, ["invalid"] * 4)
+            self.assertEqual(kinds, ["invalid"] * 4, (value, headers, baggage))
             return
         expected = [value.arrives, headers.arrives, baggage.arrives]
         self.assertEqual(replies, [expected] * 3)

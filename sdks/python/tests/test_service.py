@@ -65,8 +65,20 @@ class PayloadTest(unittest.TestCase):
         class Refunded(Paid):
             amount: Decimal
 
+        @dataclass
+        class Receipt:
+            of: dict[str, Paid]
+
+        @dataclass
+        class CreditNote:
+            of: dict[str, Refunded]
+
         class Empty(BaseModel):
             pass
+
+        self.assertIsInstance(
+            decoder(Receipt | CreditNote, "data")('{"of": {"a": {"id": 1, "amount": 1}}}'), CreditNote
+        )
 
         refunded = decoder(Paid | Refunded, "data")('{"id": 2.0, "amount": 12345678901234567.80}')
         self.assertEqual((refunded.id, str(refunded.amount)), (2, "12345678901234567.80"))
@@ -147,7 +159,7 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
 
         with self.assertLogs("meshbus") as log:
             manifest = tomllib.loads(stock.manifest())
-        self.assertRegex(log.output[0], "omitting a schema of counted")
+        self.assertRegex(log.output[0], "omitting the schema for the data of counted")
         self.assertEqual(list(json.loads(manifest["schemas"]["reserved"])["properties"]), ["unitPrice"])
         order, tree = (json.loads(tool["input"]) for tool in manifest["tools"])
         self.assertEqual(order["required"], ["id"])
@@ -161,12 +173,12 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
         stock = Service("stock", emits=["reserved"])
 
         @stock.on("shop.placed")
-        def reserve(order: Order, event: Event) -> None:
+        def reserve(order: Order, *, event: Event) -> None:
             stock.blocking.publish("stock.reserved", [order.id, event.id])
 
         @stock.serve("price")
-        async def price(line: Line, call: ToolCall | None = None) -> Line:
-            assert call
+        async def price(line: Line, is_trial: bool = False, call: ToolCall | None = None) -> Line:
+            assert call and not is_trial
             return line
 
         async with TestMesh(stock) as mesh:
@@ -220,7 +232,7 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
 
     async def test_failure_is_logged_with_its_event(self) -> None:
         stock = Service("stock", delivery={"max_attempts": 1})
-        stock.on("shop.*")(lambda: 1 / 0)
+        stock.on("shop.*")(lambda: next(iter([])))
         async with TestMesh(stock) as mesh:
             with self.assertLogs("meshbus") as log:
                 await mesh.publish("shop.placed", 1, id="first")

@@ -10,7 +10,7 @@ const { types } = require("node:util");
 const { MeshError, Reject, Retry, ToolFailure, Undecodable } = require("./errors.js");
 const { decode, encode } = require("./json.js");
 const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
-const { Run } = require("./run.js");
+const { Received, Run } = require("./run.js");
 const { Runtime, Window, withCallerStack } = require("./runtime.js");
 const { inSpan } = require("./tracing.js");
 
@@ -23,6 +23,9 @@ const DEFAULT_REQUEST_MS = 30_000;
 const REPEATED_SIGNAL_MS = 500;
 const MAX_ERROR_LENGTH = 4096;
 const YIELDS = "a handler cannot be a generator, because its code would never run; return a value instead";
+
+/** @type {AsyncLocalStorage<Run>} All brokers share it, because a handler can publish through another service. */
+const currentRun = new AsyncLocalStorage();
 
 /** @type {typeof api.connect} */
 async function connect(manifest, options) {
@@ -48,8 +51,6 @@ class Broker {
   #handlers = [];
   /** @type {Map<number, Run>} The running handlers, by the ID of the runtime's request. */
   #runs = new Map();
-  /** @type {AsyncLocalStorage<Run>} */
-  #currentRun = new AsyncLocalStorage();
   // Separate windows keep slow calls from delaying events.
   #windows = { publish: new Window(), request: new Window() };
   /** @type {Set<Promise<unknown>>} */
@@ -65,10 +66,15 @@ class Broker {
     this.runtime = new Runtime({ ...process.env, ...options.env }, (message) => this.#receive(message));
     this.closed = this.runtime.exited.then((reason) => {
       // A failure to start is reported to the caller that is waiting for it.
-      if (reason.kind === "closed" || this.module === "") return;
+      if (reason.kind === "closed" || !this.hasStarted) return;
       this.#exitUnlessHandled(reason);
       throw reason;
     });
+  }
+
+  /** Whether the application has been given this broker: once it has connected, or while it does in the background. */
+  get hasStarted() {
+    return this.module !== "";
   }
 
   /** @param {object} source The parameters that give the manifest. */
@@ -131,9 +137,10 @@ class Broker {
     return this.runtime.request("health", {});
   }
 
-  /** @param {never[]} options */
-  async run(...options) {
-    const stopListening = onSignal(options, () => void this.close());
+  /** @param {object} [options] */
+  async run(options) {
+    checkOptions(options, []);
+    const stopListening = onSignal(() => void this.close());
     try {
       await this.closed;
     } finally {
@@ -155,7 +162,7 @@ class Broker {
       await this.runtime.end();
     })();
     // Closing waits for the handlers, so a handler cannot wait for it.
-    if (this.#activeRun() === undefined) await this.#closing;
+    if (activeRun()?.broker !== this) await this.#closing;
   }
 
   /**
@@ -170,12 +177,6 @@ class Broker {
   /** @param {string} name */
   #fullName(name) {
     return name.startsWith(`${this.module}.`) ? name : `${this.module}.${name}`;
-  }
-
-  /** Returns the run of the calling handler. A timer that it has left behind has none. */
-  #activeRun() {
-    const run = this.#currentRun.getStore();
-    return run?.isFinished ? undefined : run;
   }
 
   /**
@@ -206,8 +207,8 @@ class Broker {
    * @param {number} [maxWaitMs]
    */
   #send(method, name, params, explicit, maxWaitMs) {
-    const inherited = this.#currentRun.getStore()?.context;
-    const run = this.#activeRun();
+    const inherited = currentRun.getStore()?.contextFor(this);
+    const run = activeRun();
     const response = inSpan(method, { name, parent: explicit, inherited }, (context) => {
       /** @param {AbortSignal} [signal] */
       const send = (signal) =>
@@ -244,14 +245,8 @@ class Broker {
    * @param {(error: unknown) => object} onFailure
    */
   async #runHandler(id, { handler, body, ...metadata }, payload, onSuccess, onFailure) {
-    const run = new Run(metadata.context);
-    const received = {
-      ...metadata,
-      json: body,
-      get signal() {
-        return run.shareSignal();
-      },
-    };
+    const run = new Run(this, metadata.context);
+    const received = Object.assign(new Received(run), metadata, { json: body });
     const { handler: handle, name: registered } = this.#handlers[handler];
     const isEvent = payload === "data";
     const name = isEvent ? `${received.module}.${received.name}` : registered;
@@ -259,9 +254,7 @@ class Broker {
     try {
       received[payload] = decode(body);
       const message = { name, parent: run.context, id: received.id };
-      const output = await inSpan(isEvent ? "process" : "handle", message, () =>
-        this.#currentRun.run(run, handle, received),
-      );
+      const output = await inSpan(isEvent ? "process" : "handle", message, () => currentRun.run(run, handle, received));
       // A wrapper hides a generator function from `checkHandler`.
       if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
       this.runtime.respond(id, { ...onSuccess(output), unaffected: run.isUnaffected });
@@ -283,14 +276,18 @@ class Broker {
   }
 }
 
+/** Returns the run of the calling handler. A timer that it has left behind has none. */
+function activeRun() {
+  const run = currentRun.getStore();
+  return run?.isFinished ? undefined : run;
+}
+
 /**
  * Calls `close` at SIGTERM or Ctrl-C, and exits at a further Ctrl-C. Returns the function that undoes this.
  *
- * @param {unknown[]} options The arguments of `run`, which takes none.
  * @param {() => void} close
  */
-function onSignal(options, close) {
-  if (options.length > 0) throw new MeshError("invalid", "`run` has no options; set `shutdown_timeout` in `delivery`");
+function onSignal(close) {
   let firstMs = Infinity;
   const listener = (/** @type {NodeJS.Signals} */ signal) => {
     firstMs = Math.min(firstMs, performance.now());
@@ -351,4 +348,4 @@ function exit(reason) {
   process.exit(1);
 }
 
-module.exports = { Broker, checkHandler, connect, onSignal };
+module.exports = { Broker, checkHandler, connect, exit, onSignal };

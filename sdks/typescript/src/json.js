@@ -42,7 +42,8 @@ function decode(text) {
  */
 function encode(value) {
   if (value instanceof RawJson) return value.text;
-  if (!inspect(value ?? null, "the payload")) return JSON.stringify(value ?? null);
+  const { hasLargeInteger } = inspect(value ?? null, "the payload");
+  if (!hasLargeInteger) return JSON.stringify(value ?? null);
   // Such a number may have been rounded already. With an exponent, no receiver takes it for an exact integer.
   const withExponent = { test: isUnsafeInteger, stringify: (/** @type {any} */ number) => number.toExponential() };
   return /** @type {string} */ (require("lossless-json").stringify(value, undefined, undefined, [withExponent]));
@@ -54,7 +55,7 @@ function isUnsafeInteger(value) {
 }
 
 /**
- * Checks that JSON can hold a value, and returns whether it contains a bigint or an unsafe integer.
+ * Checks that JSON can hold a value, and reports whether it contains a bigint or an unsafe integer.
  *
  * @param {unknown} root
  * @param {string} name What the error calls the value.
@@ -89,7 +90,7 @@ function inspect(root, name) {
   } catch (error) {
     throw new MeshError("invalid", `cannot serialise ${name}: ${error instanceof Error ? error.message : error}`);
   }
-  return hasLargeInteger;
+  return { hasLargeInteger };
 }
 
 /**

@@ -27,10 +27,10 @@ function checkOptions(options, known) {
   }
   for (const [name, value] of Object.entries(options)) {
     if (!known.includes(name)) {
-      throw new MeshError("invalid", `unknown option \`${name}\`; expected one of: ${known.join(", ")}`);
+      throw new MeshError("invalid", `unknown option \`${name}\`; the options are: ${known.join(", ") || "none"}`);
     }
     if (name.endsWith("Ms")) millis(value);
-    else if (inspect(value ?? null, `the option \`${name}\``)) {
+    else if (inspect(value ?? null, `the option \`${name}\``).hasLargeInteger) {
       throw new MeshError("invalid", `the option \`${name}\` has a large integer; pass a string instead`);
     }
   }

@@ -11,9 +11,22 @@ class Run {
   /** The ways in which the handler can notice a cancellation: its signal, and each publish or call in progress. */
   #observers = 0;
 
-  /** @param {import("../index.js").Context} context */
-  constructor(context) {
+  /**
+   * @param {object} broker
+   * @param {import("../index.js").Context} context
+   */
+  constructor(broker, context) {
+    this.broker = broker;
     this.context = context;
+  }
+
+  /**
+   * Returns what a publish or a call inherits. The ID of the run means nothing to another broker's runtime.
+   *
+   * @param {object} broker
+   */
+  contextFor(broker) {
+    return broker === this.broker ? this.context : { ...this.context, run: null };
   }
 
   /** A handler that has noticed its cancellation may have returned before its work was done. */
@@ -49,6 +62,20 @@ class Run {
   }
 }
 
+/** An event or a call. `signal` is not an own property, so that logging or copying it does not count as observing. */
+class Received {
+  #run;
+
+  /** @param {Run} run */
+  constructor(run) {
+    this.#run = run;
+  }
+
+  get signal() {
+    return this.#run.shareSignal();
+  }
+}
+
 /**
  * @template T
  * @param {Promise<T>} promise
@@ -66,4 +93,4 @@ function untilAborted(promise, signal) {
   });
 }
 
-module.exports = { Run, untilAborted };
+module.exports = { Received, Run, untilAborted };

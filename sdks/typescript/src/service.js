@@ -4,7 +4,7 @@
 
 const { setTimeout: sleep } = require("node:timers/promises");
 
-const { Broker, checkHandler, onSignal } = require("./broker.js");
+const { Broker, checkHandler, exit, onSignal } = require("./broker.js");
 const { MeshError, Undecodable } = require("./errors.js");
 const { decode, encode } = require("./json.js");
 const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
@@ -79,8 +79,7 @@ class Service {
 
   /** @returns {api.Broker} */
   get broker() {
-    // The module's name is known once the broker has connected.
-    if (this.#isRunning && this.#broker?.module) return this.#broker;
+    if (this.#isRunning && this.#broker?.hasStarted) return this.#broker;
     throw new MeshError("closed", `the service ${this.name} is not running; call \`run\` or await \`start\` first`);
   }
 
@@ -98,7 +97,7 @@ class Service {
     const runtime = new Runtime({ ...process.env, ...this.#options.env }, () => {});
     try {
       const schemas = this.#schemas.flatMap(({ of, name, schema }) => {
-        const text = schema && toJsonSchema(name, schema);
+        const text = schema && toJsonSchema(`the ${of} of ${name}`, schema);
         return text ? [{ of, name, text }] : [];
       });
       return (await runtime.request("manifest", { service: this.#declaration(), schemas })).text;
@@ -113,18 +112,19 @@ class Service {
 
   async startInBackground() {
     await this.#start(false, async (steps, broker) => {
-      // This finds the mistakes that no retry can cure.
+      // This fails if `mesh` is missing, or the declaration is invalid.
       await broker.runtime.request("manifest", { service: this.#declaration() });
       broker.module = this.name;
       // This fails only if the runtime has exited, which `closed` reports.
-      inOrder(steps.map((step) => () => untilSuccessful(this.name, step))).catch(() => {});
+      inOrder(steps.map((step) => () => untilSuccessful(broker, step))).catch(() => {});
     });
   }
 
-  /** @param {never[]} options */
-  async run(...options) {
+  /** @param {object} [options] */
+  async run(options) {
+    checkOptions(options, []);
     // Listening comes first, so that a signal also ends the wait for an unreachable broker.
-    const stopListening = onSignal(options, () => void this.close());
+    const stopListening = onSignal(() => void this.close());
     try {
       const broker = await this.#start(false);
       await broker.closed;
@@ -249,16 +249,22 @@ async function inOrder(steps) {
 /**
  * Repeats a step of a service's start until it succeeds, or the runtime has exited.
  *
- * @param {string} name
+ * @param {Broker} broker
  * @param {() => Promise<void>} step
  */
-async function untilSuccessful(name, step) {
+async function untilSuccessful(broker, step) {
+  const name = broker.module;
   let logged;
   while (true) {
     try {
       return await step();
     } catch (error) {
       if (!(error instanceof MeshError) || ["closed", "runtime"].includes(error.kind)) throw error;
+      // Only a change to the code or the installation can cure these.
+      const isConnected = broker.node !== "";
+      if (error.kind === "unsupported" || (error.kind === "invalid" && isConnected)) {
+        exit(`${name} cannot start: ${error.message}`);
+      }
       if (error.message !== logged) console.error(`mesh: ${name} has not started, and tries again: ${error.message}`);
       logged = error.message;
     }
@@ -269,16 +275,18 @@ async function untilSuccessful(name, step) {
 /**
  * Returns a schema's JSON Schema as text, if its library can export it (https://standardschema.dev/json-schema).
  *
- * @param {string} name
+ * @param {string} subject What the warning calls the payload.
  * @param {any} schema
  */
-function toJsonSchema(name, schema) {
+function toJsonSchema(subject, schema) {
   try {
     if (!schema["~standard"]?.jsonSchema) throw new Error("it does not implement Standard JSON Schema");
+    // zod then leaves a bigint or a date undescribed, instead of the whole object that contains it.
+    const libraryOptions = schema["~standard"].vendor === "zod" ? { unrepresentable: "any" } : undefined;
     // A payload is always what the schema accepts, because only the receiver applies its conversions.
-    return encode(schema["~standard"].jsonSchema.input({ target: "draft-2020-12" }));
+    return encode(schema["~standard"].jsonSchema.input({ target: "draft-2020-12", libraryOptions }));
   } catch (error) {
-    console.error(`mesh: omitting a schema of ${name}: ${error instanceof Error ? error.message : error}`);
+    console.error(`mesh: omitting the schema for ${subject}: ${error instanceof Error ? error.message : error}`);
   }
 }
 

@@ -57,10 +57,12 @@ test("an invalid payload fails only its own operation", async (t) => {
   assert.equal((await broker.health()).healthy, true);
 });
 
-test("the cause and the trace pass through a call", async (t) => {
+test("the cause and the trace pass through a call, also on another broker", async (t) => {
   const { broker, name, peer, tool, seen } = await start(t);
   await peer.handle("t", () => sleep(1).then(() => peer.publish("b", null)));
-  await broker.subscribe(`${name}.a`, () => broker.request(tool, null));
+  const other = await connect(`${name}.toml`, { env: { MESH_STATE: "other" } });
+  t.after(() => other.close());
+  await broker.subscribe(`${name}.a`, () => other.request(tool, null));
   await broker.subscribe(`${peer.module}.b`, (event) => seen.emit("b", event));
   const received = once(seen, "b");
   const { id } = await broker.publish("a", null, { context: { traceparent: `${TRACE}-00f067aa0ba902b7-01` } });
@@ -108,7 +110,7 @@ test("a cancelled handler that returns has succeeded, unless it could have notic
   const cancelled = once(seen, "cancelled");
   let running = 0;
   await peer.handle("t", async (call) => {
-    if (call.input === "unaware") await peer.publish("b", null);
+    if (call.input === "unaware") await peer.publish("b", JSON.stringify(call));
     if (++running === 3) seen.emit("running");
     if (call.input === "signal") await once(call.signal, "abort").then(() => seen.emit("cancelled"));
     await cancelled;

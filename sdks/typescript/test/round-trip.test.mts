@@ -62,15 +62,17 @@ const { values } = fc.letrec<{ values: Case }>((tie) => ({
     tie("values").map((item) => ({ ...item, given: new Box(item.given), arrives: { content: item.arrives } })),
   ),
 }));
+const notHeaders = [{ "x-event-id": "a" }, { "x a": "" }, { "x-a": 1 }, { "x-a": "", "X-A": "" }, new Headers(), "x-a"];
 const headers = sometimes(
-  [{ "x-event-id": "a" }, { "x a": "" }, { "x-a": 1 }, { "x-a": "", "X-A": "" }, new Headers({ "x-a": "1" }), "x-a"],
+  notHeaders,
   fc.tuple(fc.stringMatching(/^x-a[a-z0-9-]{0,8}$/), text).map(([name, value]) => {
     return { given: { [name.toUpperCase()]: value }, arrives: { [name]: value } };
   }),
 );
 const members = fc.array(fc.stringMatching(/^[a-z]{1,8}=([a-z+=]|%20){0,8}(;ttl=1)?$/), { maxLength: 3 });
+const notBaggage = ["tenant=acme,user=Ann Lee", "user=Zoë", "acme", { tenant: "acme" }, NaN];
 const baggage = sometimes(
-  ["tenant=acme,user=Ann Lee", "user=Zoë", "acme", { tenant: "acme" }, NaN],
+  notBaggage,
   members.map((it) => unchanged(it.join(",") || null)),
 );
 
@@ -97,6 +99,12 @@ test("a value, its options and its context return from each language", async (t)
       assert.deepEqual([event.data, event.headers, event.context.baggage], expected);
       assert.deepEqual([event.causationId, event.schema], [id, schema]);
       assert.deepEqual(await call(event.module), expected);
+    }
+  }
+  for (const [position, examples] of [notJson, notHeaders, notBaggage].entries()) {
+    for (const given of examples) {
+      const cases = [0, 1, 2].map((it) => (it === position ? { given, isRefused: true } : unchanged(null)));
+      await check(cases[0], cases[1], cases[2], "1");
     }
   }
   const schemas = fc.string({ unit: "binary", minLength: 1 });

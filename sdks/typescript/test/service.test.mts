@@ -89,6 +89,7 @@ test("the manifest has the schemas that can be exported", async (t) => {
   const stock = new Service("stock", { emits: { reserved: z.object({ order: z.int() }), gone: null } });
   stock.serve("count", Order, () => 1, { output: z.boolean() });
   stock.serve("find", z.object({ serial: z.bigint() }), () => 1);
+  stock.serve("other", { "~standard": { validate: (value) => ({ value }) } }, () => 1);
   const manifest = await stock.manifest();
   for (const part of [
     /emits = \["reserved", "gone"\]/,
@@ -98,8 +99,8 @@ test("the manifest has the schemas that can be exported", async (t) => {
   ]) {
     assert.match(manifest, part);
   }
-  assert.doesNotMatch(manifest, /serial/);
-  assert.match(log.mock.calls[0].arguments[0], /omitting a schema of find: BigInt/);
+  assert.match(manifest, /"serial"/);
+  assert.match(log.mock.calls.at(-1)?.arguments[0], /omitting the schema for the input of other/);
 });
 
 test("an option that would have no effect is refused", async (t) => {

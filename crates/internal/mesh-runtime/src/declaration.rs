@@ -54,7 +54,7 @@ pub(crate) struct Schema {
     text: String,
 }
 
-#[derive(Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Payload {
     Data,
@@ -87,7 +87,10 @@ impl Declaration {
         for schema in schemas {
             match self.with_schema(&schema) {
                 Ok(extended) => (self, text) = extended,
-                Err(error) => tracing::warn!("omitting a schema of {}: {error}", schema.name),
+                Err(error) => {
+                    let Schema { of, name, .. } = schema;
+                    tracing::warn!(name, payload = ?of, "omitting a schema: {error}");
+                }
             }
         }
         Ok(text)

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use futures_util::future::BoxFuture;
-use mesh_core::event::{EventId, EventPattern};
+use mesh_core::event::{BAGGAGE, EventId, EventPattern, ExtraHeaders};
 use mesh_core::identity::Principal;
 use mesh_core::name::{EventName, ToolName};
 use mesh_core::port::{self, Connection, ErrorKind};
@@ -24,7 +24,7 @@ use serde_json::{Map, Value, json};
 use tokio::io::AsyncBufRead;
 use tokio::sync::{Mutex, Semaphore, SetOnce};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
@@ -55,9 +55,9 @@ pub(crate) struct Session {
     connect: Box<Connect>,
     /// Known from the start of the first `initialize`, which may wait for the broker or fail.
     publish_timeout: OnceLock<Duration>,
-    /// Held during `initialize`.
-    initializing: Mutex<()>,
-    module: SetOnce<Module>,
+    /// The server of the probes, which outlives a failed `initialize`. Each one holds this lock.
+    endpoints: Mutex<JoinSet<()>>,
+    module: Arc<SetOnce<Module>>,
 }
 
 /// The state after `initialize`.
@@ -72,7 +72,7 @@ struct Module {
     _tasks: JoinSet<()>,
 }
 
-/// Where the user changes the manifest.
+/// Where the manifest comes from, and so where the user changes it.
 enum ManifestSource {
     File(String),
     Service,
@@ -93,8 +93,8 @@ impl Session {
             peer: Arc::new(peer),
             connect,
             publish_timeout: OnceLock::new(),
-            initializing: Mutex::default(),
-            module: SetOnce::new(),
+            endpoints: Mutex::default(),
+            module: Arc::default(),
         })
     }
 
@@ -132,20 +132,33 @@ impl Session {
 
     /// Serves an application that does not wait for the broker before it publishes or calls.
     async fn execute_while_connecting(&self, request: &Request) -> Result<Value, Error> {
-        let limit = match (request.method.as_str(), self.publish_timeout.get()) {
-            ("health", Some(_)) => return Ok(health(None)),
-            ("publish", Some(limit)) => *limit,
-            ("request", Some(_)) => {
-                let protocol::Timeout { timeout_ms } = request.params()?;
-                timeout_ms.map_or(mesh_manifest::DEFAULT_TIMEOUT, millis)
+        match request.method.as_str() {
+            "health" => Ok(health(None)),
+            "publish" => {
+                let limit = self.publish_timeout.get().copied().unwrap_or(port::DEFAULT_TIMEOUT);
+                let (module, remaining) = self.wait_for_module(limit).await?;
+                let published = timeout(remaining, module.publish(request.params()?)).await;
+                published.map_err(|_| Error::new(ErrorKind::TimedOut, "the publish timed out"))?
             }
-            _ => return Err(Error::invalid("send `initialize` first, and wait for its result")),
-        };
-        let result = timeout(limit, async { self.module.wait().await.execute(request).await });
-        result.await.unwrap_or_else(|_| {
+            "request" => {
+                let mut params: protocol::Request = request.params()?;
+                let limit = params.timeout_ms.map_or(mesh_manifest::DEFAULT_TIMEOUT, millis);
+                let (module, remaining) = self.wait_for_module(limit).await?;
+                params.timeout_ms = remaining.as_millis().try_into().ok();
+                module.request(params).await
+            }
+            _ => Err(Error::invalid("send `initialize` first, and wait for its result")),
+        }
+    }
+
+    /// Returns the module once it has connected, and what remains of `limit`.
+    async fn wait_for_module(&self, limit: Duration) -> Result<(&Module, Duration), Error> {
+        let start = Instant::now();
+        let module = timeout(limit, self.module.wait()).await.map_err(|_| {
             let message = format!("timed out after {limit:?}, while connecting to the broker");
-            Err(Error::new(ErrorKind::TimedOut, message))
-        })
+            Error::new(ErrorKind::TimedOut, message)
+        })?;
+        Ok((module, limit.saturating_sub(start.elapsed())))
     }
 
     async fn initialize(&self, request: &Request) -> Result<Value, Error> {
@@ -158,11 +171,11 @@ impl Session {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let _initializing = self.initializing.lock().await;
+        let mut endpoints = self.endpoints.lock().await;
         if self.module.initialized() {
             return Err(Error::invalid("the runtime is already initialised"));
         }
-        let started = self.start(request.params()?).await?;
+        let started = self.start(request.params()?, &mut endpoints).await?;
         let Principal::Module { node, module } = started.broker.principal() else {
             return Err(Error::invalid("the credential is not a module's"));
         };
@@ -176,7 +189,11 @@ impl Session {
         Ok(result)
     }
 
-    async fn start(&self, params: protocol::Initialize) -> Result<Module, Error> {
+    async fn start(
+        &self,
+        params: protocol::Initialize,
+        endpoints: &mut JoinSet<()>,
+    ) -> Result<Module, Error> {
         *self.peer.process_id.lock() = params.process_id;
         let publish_timeout = params.publish_timeout_ms.map_or(port::DEFAULT_TIMEOUT, millis);
         self.publish_timeout.get_or_init(|| publish_timeout);
@@ -191,24 +208,17 @@ impl Session {
         let handlers =
             Arc::new(RemoteHandlers::new(peer, manifest.delivery.handler_timeout, grace));
 
-        // The endpoints answer while the module waits for the broker, and report it as unready.
-        let mut tasks = JoinSet::new();
-        let started = Arc::new(OnceLock::new());
-        if let Some(address) = &params.endpoints {
-            let started = Arc::clone(&started);
-            let manifest = manifest.clone();
-            let handlers = Arc::clone(&handlers);
-            let is_live = {
-                let handlers = Arc::clone(&handlers);
-                move || !handlers.is_hung()
-            };
-            let is_ready = move || {
-                handlers.overdue_calls() == 0
-                    && started.get().is_some_and(|broker| is_ready(broker, &manifest))
-            };
-            tasks.spawn(Endpoints::bind(address).await?.serve_with_liveness(is_live, is_ready));
+        // The endpoints answer until the module has connected too, and report it as unready.
+        if let Some(address) = params.endpoints.filter(|_| endpoints.is_empty()) {
+            let module = Arc::clone(&self.module);
+            let is_live = move || module.get().is_none_or(|it| !it.handlers.is_hung());
+            let module = Arc::clone(&self.module);
+            let is_ready = move || module.get().is_some_and(Module::is_ready);
+            let server = Endpoints::bind(&address).await?;
+            endpoints.spawn(server.serve_with_liveness(is_live, is_ready));
         }
 
+        let mut tasks = JoinSet::new();
         let if_unavailable = match params.wait {
             Some(false) => IfUnavailable::Fail,
             Some(true) | None => IfUnavailable::Wait,
@@ -227,7 +237,6 @@ impl Session {
             .publish_timeout(publish_timeout)
             .concurrency(params.concurrency.unwrap_or(Broker::DEFAULT_CONCURRENCY));
         let broker = builder.build().map_err(Error::invalid)?;
-        started.get_or_init(|| broker.clone());
 
         Ok(Module {
             broker,
@@ -280,13 +289,14 @@ impl Module {
         let context = HandlerContext { cause_name, ..context.in_span(params.span.as_ref())? };
         let headers = params.headers.unwrap_or_default().try_into()?;
 
-        let mut event = OutgoingEvent::new(name.clone()).context(context).extra_headers(headers);
+        let mut event = OutgoingEvent::new(name.clone());
         if let Some(id) = params.id {
             event = event.id(EventId::new(id).map_err(Error::invalid)?);
         } else if let Some(ids) = event_ids {
-            // The key is the text, because parsing would make some different numbers equal.
-            event = event.id(ids.for_key(&format!("{}.{name}", self.manifest.name), body.get()));
+            let key = id_key(&body, &headers, &context);
+            event = event.id(ids.for_key(&format!("{}.{name}", self.manifest.name), &key));
         }
+        event = event.context(context).extra_headers(headers);
         if let Some(schema) = params.schema {
             event = event.schema(schema);
         }
@@ -342,12 +352,16 @@ impl Module {
     }
 
     fn is_healthy(&self) -> bool {
-        let is_working = match self.manifest_source {
-            ManifestSource::File(_) => self.broker.health().is_healthy(),
-            // A service that starts in the background may not have registered its handlers yet.
-            ManifestSource::Service => is_ready(&self.broker, &self.manifest),
-        };
-        is_working && self.handlers.overdue_calls() == 0
+        self.broker.health().is_healthy() && self.handlers.overdue_calls() == 0
+    }
+
+    /// Returns whether the module is healthy, and has registered the handlers that its manifest
+    /// promises.
+    fn is_ready(&self) -> bool {
+        let Health { tools, subscriptions, .. } = self.broker.health();
+        let serves_tools = self.manifest.tools.iter().all(|tool| tools.contains_key(&tool.name));
+        let handles_events = self.manifest.consumes.is_empty() || !subscriptions.is_empty();
+        self.is_healthy() && serves_tools && handles_events
     }
 
     async fn close(&self, params: protocol::Timeout) -> Value {
@@ -466,7 +480,11 @@ fn health(module: Option<&Module>) -> Value {
     let flag = |field: fn(&Health) -> bool| health.as_ref().is_some_and(field);
     let count = |field: fn(&Health) -> usize| health.as_ref().map_or(0, field);
     json!({
-        "healthy": module.is_some_and(Module::is_healthy),
+        "healthy": module.is_some_and(|module| match module.manifest_source {
+            ManifestSource::File(_) => module.is_healthy(),
+            // A service has all the handlers that it declares, and may still be registering them.
+            ManifestSource::Service => module.is_ready(),
+        }),
         "connected": flag(Health::is_connected),
         "subscriptions": errors_by_name(health.iter().flat_map(|it| &it.subscriptions)),
         "tools": errors_by_name(health.iter().flat_map(|it| &it.tools)),
@@ -494,12 +512,13 @@ fn read_manifest(path: String) -> Result<(ModuleManifest, ManifestSource), Error
     Ok((ModuleManifest::parse(&path, &text).map_err(Error::invalid)?, ManifestSource::File(path)))
 }
 
-/// Returns whether the module is healthy, and has registered the handlers that its manifest promises.
-fn is_ready(broker: &Broker, manifest: &ModuleManifest) -> bool {
-    let health = broker.health();
-    let serves_tools = manifest.tools.iter().all(|tool| health.tools.contains_key(&tool.name));
-    let handles_events = manifest.consumes.is_empty() || !health.subscriptions.is_empty();
-    health.is_healthy() && serves_tools && handles_events
+/// Returns the text from which an event's ID is derived (protocol §3). The body is not parsed,
+/// because that would make some different numbers equal. Headers and baggage count, because they
+/// may be all that tells one tenant's event from another's.
+fn id_key(body: &RawValue, headers: &ExtraHeaders, context: &HandlerContext) -> String {
+    let baggage = context.trace.baggage.as_deref().map(|baggage| (BAGGAGE, baggage));
+    let headers = headers.iter().chain(baggage);
+    headers.fold(body.get().to_owned(), |key, (name, value)| key + "\0" + name + ":" + value)
 }
 
 fn tool_request(

@@ -133,7 +133,8 @@ async fn invalid_requests_get_an_error_with_the_remedy() {
     let pointer = json!([{ "handler": 1, "pattern": "shop.placed", "orderedBy": "id" }]);
     let with = |option: &str, value: Value| json!({ "event": "reserved", "tool": "shop.price", "body": "1", option: value });
     for (method, params, kind, message) in [
-        ("health", json!({}), "invalid", "send `initialize` first"),
+        ("close", json!({}), "invalid", "send `initialize` first"),
+        ("publish", with("id", "a".into()), "timed_out", "20s, while connecting"),
         ("initialize", json!({ "protocol": 4, "manifest": [] }), "unsupported", "upgrade `mesh`"),
         ("initialize", json!({ "protocol": 3, "manifest": "none.toml" }), "invalid", "none.toml"),
         ("initialize", json!({ "protocol": 3 }), "invalid", "`manifest` or `service`"),
@@ -392,6 +393,22 @@ async fn publish_with_a_context_continues_the_trace_and_repeats_its_id_on_a_retr
     let event = reserved.recv().await.unwrap().event;
     assert_eq!(event.causation(), Some(&placed.id));
     assert!(event.trace().traceparent.as_ref().unwrap().starts_with(TRACE));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_does_not_give_one_tenants_id_to_another() {
+    let mut client = Client::new().await.subscribed().await;
+    client.place("a", 1).await;
+    let mut ids = Vec::new();
+    for (attempt, header, baggage) in [(1, "a", "a"), (2, "a", "a"), (3, "b", "a"), (4, "a", "b")] {
+        let event = client.expect_event(1, attempt).await;
+        let mut publish = json!({ "event": "reserved", "body": "1", "headers": { "x-a": header } });
+        publish["context"] = event["params"]["context"].clone();
+        publish["context"]["baggage"] = format!("tenant={baggage}").into();
+        ids.push(client.call("publish", publish).await["result"]["id"].take());
+        client.answer(&event, json!({ "outcome": "failed" })).await;
+    }
+    assert_eq!(Vec::from_iter(ids.iter().map(|id| *id == ids[0])), [true, true, false, false]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ use std::collections::HashSet;
 
 use crate::event::encode_header;
 use crate::message::{
-    HeaderName, HeaderValue, Headers, Message, MessageParts, PublishId, is_broker_header, names,
+    HeaderName, HeaderValue, Headers, Message, MessageParts, PublishId, is_control_header, names,
 };
 use crate::name::ConsumerName;
 use crate::percent;
@@ -203,12 +203,6 @@ fn filter_headers(message: &Message, keep: impl Fn(&str) -> bool) -> Headers {
     headers
         .retain(|name, _| seen.insert(name.to_owned()) && keep(name) && !is_control_header(name));
     headers
-}
-
-/// Returns `true` for `x-dead-*` and broker headers, ignoring case.
-fn is_control_header(name: &str) -> bool {
-    let is_dead_letter = name.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("x-dead-"));
-    is_dead_letter || is_broker_header(name)
 }
 
 impl DeadLetter {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{EventError, EventErrorKind};
-use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_broker_header, names};
+use crate::message::{HeaderErrorKind, HeaderName, HeaderValue, is_control_header, names};
 use crate::percent;
 
 /// The event ID; required.
@@ -50,10 +50,10 @@ pub(super) const KNOWN: [&str; 10] = [
 
 /// Returns whether the protocol or a broker gives a header its meaning. All others are
 /// [`ExtraHeaders`].
-fn is_reserved(name: &str) -> bool {
+fn is_predefined(name: &str) -> bool {
     let (timeout, replay) = (names::TIMEOUT_MS, names::REPLAY_ID);
     let mut defined = KNOWN.into_iter().chain([timeout.as_str(), replay.as_str()]);
-    is_broker_header(name) || defined.any(|it| it.eq_ignore_ascii_case(name))
+    is_control_header(name) || defined.any(|it| it.eq_ignore_ascii_case(name))
 }
 
 /// The headers of a received message.
@@ -161,7 +161,7 @@ impl ExtraHeaders {
     #[must_use]
     pub fn read<'a>(headers: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let mut extra = Self::default();
-        for (name, value) in headers.into_iter().filter(|(name, _)| !is_reserved(name)) {
+        for (name, value) in headers.into_iter().filter(|(name, _)| !is_predefined(name)) {
             let _ = extra.insert_received(name, value);
         }
         extra
@@ -173,7 +173,7 @@ impl ExtraHeaders {
     /// Returns [`ExtraHeaderError`] if the name or the value is invalid.
     pub fn insert(&mut self, name: &str, text: &str) -> Result<(), ExtraHeaderError> {
         check_name(name)?;
-        if is_reserved(name) {
+        if is_predefined(name) {
             return Err(ExtraHeaderError::Reserved);
         }
         self.push(name, text, encode_header)?;

@@ -182,6 +182,12 @@ pub(crate) fn is_broker_header(name: &str) -> bool {
         || ["nats-", "x-first-death-", "x-last-death-"].into_iter().any(has_prefix)
 }
 
+/// Returns `true` for `x-dead-*` and broker headers, ignoring case.
+pub(crate) fn is_control_header(name: &str) -> bool {
+    let is_dead_letter = name.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("x-dead-"));
+    is_dead_letter || is_broker_header(name)
+}
+
 /// Returns `true` for the two headers that report a tool failure (protocol §6).
 fn is_service_error(name: &str) -> bool {
     let equals = |other: &HeaderName| name.eq_ignore_ascii_case(other.as_str());

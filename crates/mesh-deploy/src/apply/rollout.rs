@@ -226,6 +226,11 @@ fn updates(old: &ModuleManifest, new: &ModuleManifest) -> Vec<String> {
         }
         (None, Some(_)) => format!("hosts start {name}; stop any copy that you have started"),
         (Some(_), None) => return notes,
+        (Some(before), Some(after)) if before.stop_timeout() != after.stop_timeout() => format!(
+            "hosts restart {name} with its new `shutdown_timeout`; the process that they stop \
+             still has {:?} for its handlers",
+            old.delivery.shutdown_timeout
+        ),
         (before, after) if before != after => format!("hosts restart {name} with its new `[run]`"),
         (Some(_), _) if old.version != new.version => format!("hosts restart {name}"),
         (Some(_), _)
@@ -291,6 +296,11 @@ mod tests {
             ("", "run.command = ['x']", "hosts start a"),
             ("run.command = ['x']", "run.command = ['y']\nconsumes = ['b.>']", "hosts restart a"),
             ("run.command = ['x']", "run.command = ['x']\nconsumes = ['b.>']", "hosts do not"),
+            (
+                "run.command = ['x']",
+                "run.command = ['x']\ndelivery.shutdown_timeout = '1m'",
+                "hosts restart a with its new `shutdown_timeout`",
+            ),
         ] {
             let notes = updates(&parse(old).unwrap(), &parse(new).unwrap());
             assert!(matches!(&notes[..], [note] if note.starts_with(expected)), "{notes:?}");

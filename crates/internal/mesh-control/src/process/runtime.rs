@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{self, Path, PathBuf};
+use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -24,6 +25,8 @@ use crate::host::{Output, Process, ProcessState, Runtime, RuntimeError};
 const BOOT_PERIOD: Duration = Duration::from_secs(10 * 60);
 /// Limits the wait for a process's last output, because a daemon can keep the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time after which the log explains why a rollout or a shutdown is waiting.
+const SLOW_STOP: Duration = Duration::from_secs(1);
 /// The host's environment variables that modules inherit, apart from those that start with `LC_`.
 const INHERITED: [&str; 10] = [
     "HOME",
@@ -184,7 +187,12 @@ impl Runtime for ProcessRuntime {
 
     async fn stop(&self, name: &ModuleName) {
         if let Some(module) = self.module(name) {
-            module.child.lock().await.stop(module.stop_timeout).await;
+            let limit = module.stop_timeout;
+            let mut stop = pin!(async { module.child.lock().await.stop(limit).await });
+            if tokio::time::timeout(SLOW_STOP, &mut stop).await.is_err() {
+                tracing::info!(module = %name, "waiting up to {limit:?} for the module to stop");
+                stop.await;
+            }
             module.finish_reading().await;
             self.modules.lock().remove(name);
         }

@@ -97,11 +97,13 @@ impl Shop {
     /// Checks the pages while the broker is stopped, and then starts it.
     async fn serve_without_broker(&self, orders: std::ops::Range<u32>) {
         assert_contains(&self.send("GET /healthz", "").await, "200 OK");
+        assert_contains(&self.send("GET /healthz/mesh", "").await, "503 Service");
         let order = r#"{"id":0,"article":"lamp"}"#;
-        assert_contains(&self.send("POST /orders", order).await, "HTTP/1.1 50");
+        assert_contains(&self.send("POST /orders", order).await, "503 Service");
         self.expect_log("while connecting to the broker", 1).await;
         self.server.start().await.unwrap();
         self.place_orders(orders).await;
+        wait_until(async || self.send("GET /healthz/mesh", "").await.contains("200 OK")).await;
     }
 
     async fn place_orders(&self, ids: std::ops::Range<u32>) {
@@ -141,7 +143,6 @@ async fn full_tier_fastapi_runs_on_two_workers_and_serves_without_a_broker() {
     shop.server.stop().await.unwrap();
     let web = shop.spawn(&python(&uvicorn));
     shop.expect_log("Application startup complete", 2).await;
-    assert_contains(&shop.send("GET /healthz/mesh", "").await, "503 Service");
     shop.serve_without_broker(20..40).await;
     assert_eq!(terminate(web).await, Some(0));
 }
