@@ -58,12 +58,14 @@ class _Run:
 
     broker: "Broker"
     context: Context
-    task: "asyncio.Task[object]" = dataclasses.field(init=False)
+    task: "asyncio.Task[object] | None" = None
+    """Removed when it is done. It refers to this run, and a cycle would keep the payload in memory."""
     is_affected: bool = False
     """Whether the handler may have noticed a cancellation, and so have returned before its work was done."""
 
     def cancel(self) -> None:
-        self.is_affected |= self.task.cancel()
+        if self.task and self.task.cancel():
+            self.is_affected = True
 
 
 # All brokers share this, because a handler can publish through another service.
@@ -327,7 +329,7 @@ class Broker:
         if self._runtime.is_inherited or self._loop.is_closed():
             return
         self._runtime.check_usable()
-        if (run := _current_run.get()) and run.broker is self and not run.task.done():
+        if (run := _current_run.get()) and run.broker is self and run.task:
             # Closing waits for the handlers, so a handler cannot wait for it.
             self._loop.call_soon_threadsafe(self._start_closing, timeout)
         else:
@@ -393,7 +395,7 @@ class Broker:
                 self._loop.call_later(
                     self._grace, lambda: self._runs and exit_process("a cancelled handler has not stopped")
                 )
-                await asyncio.wait([run.task for run in self._runs.values()])
+                await asyncio.wait([run.task for run in self._runs.values() if run.task])
             self._runtime.end()
 
     def _detach_after_fork(self) -> None:
@@ -434,6 +436,7 @@ class Broker:
         # A callback also runs for a task that is cancelled before its first step.
         def respond(task: asyncio.Task[object]) -> None:
             del self._runs[request["id"]]
+            run.task = None
             error = asyncio.CancelledError() if task.cancelled() else task.exception()
             if error is not None and not isinstance(error, (*_DELIBERATE, asyncio.CancelledError)):
                 logger.error("the handler failed for %s", _describe_message(received, name), exc_info=error)

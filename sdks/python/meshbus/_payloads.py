@@ -35,12 +35,20 @@ def encode(value: object) -> str:
     if isinstance(value, RawJson):
         return value.text
     try:
-        text = _ENCODER.encode(value)
+        text = _dump_model(value) or _ENCODER.encode(value)
         if _CONVERTED_KEY.search(text):
             json.loads(text, object_pairs_hook=_refuse_repeated_key)
         return text
     except (TypeError, ValueError, RecursionError) as error:
         raise MeshError("invalid", f"cannot serialise the payload: {error}") from error
+
+
+def _dump_model(value: Any) -> str | None:
+    """Serialises a pydantic model faster than `_ENCODER` does, unless the result has a `null`, which may be a NaN."""
+    if not hasattr(value, "__pydantic_validator__"):
+        return None
+    text: str = _adapter(value.__class__).dump_json(value, by_alias=True).decode()
+    return None if "null" in text else text
 
 
 def _refuse_repeated_key(members: list[tuple[str, object]]) -> None:

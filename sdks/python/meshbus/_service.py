@@ -314,6 +314,8 @@ def with_payload(handler: Callable[..., object], received: type[Event | ToolCall
 
     def call(message: Event | ToolCall) -> Any:
         arguments = ([decode(message.json)] if decode else []) + ([message] if annotations else [])
+        if not names:
+            return handler(*arguments)
         positional = len(arguments) - len(names)
         return handler(*arguments[:positional], **dict(zip(names, arguments[positional:], strict=True)))
 

@@ -31,8 +31,9 @@ def span(
 
     The span continues the trace in `parent`, or the active one if `parent` has none.
     """
-    parent = parent or {}
-    if not isinstance(parent, Mapping):
+    if parent is None:
+        parent = {}
+    elif not isinstance(parent, dict):
         raise MeshError("invalid", "the context is not a dict")
     # A `tracestate` belongs to its own `traceparent`.
     context = {**inherited, **({"tracestate": None} if "traceparent" in parent else {}), **parent}

@@ -214,7 +214,7 @@ class Broker {
       const send = (signal) =>
         this.#windows[method].send(maxWaitMs, (waitedMs) => {
           signal?.throwIfAborted();
-          return this.runtime.request(method, { ...params(waitedMs), ...context });
+          return this.runtime.request(method, Object.assign(params(waitedMs), context));
         });
       return run ? run.untilCancelled(send) : send();
     });
@@ -225,9 +225,21 @@ class Broker {
   #receive({ id = 0, method, params }) {
     switch (method) {
       case "event":
-        return void this.#runHandler(id, params, "data", () => ({ outcome: "succeeded" }), eventFailure);
+        return void this.#runHandler(
+          id,
+          params,
+          "data",
+          (_, unaffected) => ({ outcome: "succeeded", unaffected }),
+          eventFailure,
+        );
       case "call":
-        return void this.#runHandler(id, params, "input", (output) => ({ body: encode(output) }), toolFailure);
+        return void this.#runHandler(
+          id,
+          params,
+          "input",
+          (output, unaffected) => ({ body: encode(output), unaffected }),
+          toolFailure,
+        );
       case "cancel":
         return this.#runs.get(params.id)?.cancel();
       case "exit":
@@ -241,7 +253,7 @@ class Broker {
    * @param {number} id
    * @param {any} params
    * @param {"data" | "input"} payload The property that holds the parsed body.
-   * @param {(output: unknown) => object} onSuccess
+   * @param {(output: unknown, isUnaffected: boolean) => object} onSuccess
    * @param {(error: unknown) => object} onFailure
    */
   async #runHandler(id, { handler, body, ...metadata }, payload, onSuccess, onFailure) {
@@ -257,7 +269,7 @@ class Broker {
       const output = await inSpan(isEvent ? "process" : "handle", message, () => currentRun.run(run, handle, received));
       // A wrapper hides a generator function from `checkHandler`.
       if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
-      this.runtime.respond(id, { ...onSuccess(output), unaffected: run.isUnaffected });
+      this.runtime.respond(id, onSuccess(output, run.isUnaffected));
     } catch (error) {
       const isDeliberate = [Reject, Retry, ToolFailure, Undecodable].some((kind) => error instanceof kind);
       if (!isDeliberate && !run.isCancelled) {

@@ -10,7 +10,7 @@ const { MeshError } = require("./errors.js");
 /** The limit of the protocol. */
 const MAX_DEPTH = 128;
 /** Matches each integer that may be unsafe, and rarely text in a string. */
-const LONG_INTEGER = /(?:^|[\s,:[-])\d{16}/;
+const LONG_INTEGER = /(?<![\d."])\d{16}/;
 
 class RawJson {
   /** @param {string} text */
@@ -55,38 +55,51 @@ function isUnsafeInteger(value) {
 }
 
 /**
+ * Most of a payload passes this test, which is much quicker than a visit.
+ *
+ * @param {unknown} value
+ */
+function isOrdinaryScalar(value) {
+  if (typeof value === "number") return Math.abs(value) <= Number.MAX_SAFE_INTEGER;
+  return typeof value === "string" || typeof value === "boolean";
+}
+
+/**
  * Checks that JSON can hold a value, and reports whether it contains a bigint or an unsafe integer.
  *
  * @param {unknown} root
  * @param {string} name What the error calls the value.
  */
 function inspect(root, name) {
-  /** @type {(string | number)[]} */
-  const path = [];
   let hasLargeInteger = false;
 
-  /** @param {any} given */
-  function visit(given) {
+  /** @type {(given: any, key: string | number, depth: number) => void} */
+  function visit(given, key, depth) {
     const hasConversion =
       typeof given === "object" && typeof given?.toJSON === "function" && !ArrayBuffer.isView(given);
     const value = hasConversion ? given.toJSON() : given;
-    const lost = given instanceof Date && value === null ? "invalid Date" : lostType(value);
-    if (lost) throw new Error(`JSON has no ${lost}${path.length > 0 ? `, at ${path.join(".")}` : ""}`);
+    const lost = value === null && given instanceof Date ? "invalid Date" : lostType(value);
+    if (lost) throw new Error(`JSON has no ${lost}${depth > 0 ? `, at the key ${JSON.stringify(key)}` : ""}`);
     hasLargeInteger ||= typeof value === "bigint" || isUnsafeInteger(value);
     if (typeof value !== "object" || value === null) return;
 
-    if (path.length === MAX_DEPTH) throw new Error(`it is circular, or nested deeper than ${MAX_DEPTH}`);
-    const isArray = Array.isArray(value);
-    for (const key of isArray ? value.keys() : Object.keys(value)) {
-      path.push(key);
+    if (depth === MAX_DEPTH) throw new Error(`it is circular, or nested deeper than ${MAX_DEPTH}`);
+    if (Array.isArray(value)) {
+      for (let index = 0; index < value.length; index++) {
+        if (!isOrdinaryScalar(value[index])) visit(value[index], index, depth + 1);
+      }
+      return;
+    }
+    for (const key in value) {
+      const member = value[key];
       // An undefined property is the same as an absent one.
-      if (isArray || value[key] !== undefined) visit(value[key]);
-      path.pop();
+      if (isOrdinaryScalar(member) || member === undefined) continue;
+      if (Object.hasOwn(value, key)) visit(member, key, depth + 1);
     }
   }
 
   try {
-    visit(root);
+    visit(root, "", 0);
   } catch (error) {
     throw new MeshError("invalid", `cannot serialise ${name}: ${error instanceof Error ? error.message : error}`);
   }
