@@ -3,6 +3,7 @@
 //! Every sample runs in a new process. The clients of a group take turns, and a ratio is the median
 //! of the ratios within each round, so that a change in the machine's speed affects them equally.
 
+use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -16,48 +17,118 @@ use mesh_sdk::memory::InMemoryMesh;
 use mesh_tests::amqp::{account, credential, definitions_for, password};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
-use mesh_tests::servers::{Certificate, PostgresServer, install};
+use mesh_tests::servers::{Certificate, PostgresServer, Proxy, install};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::process::Command;
 use tokio::sync::OnceCell;
 
+use crate::clients::handler::{EventHandler, Table};
 use crate::clients::sdk::{Connector, Ring, fill_store, pair};
 use crate::clients::service::Services;
-use crate::clients::{amqp, nats, postgres};
+use crate::clients::{BATCH_SIZE, amqp, nats, postgres};
 use crate::load::{Client, IN_FLIGHT, Sample, Workload};
 use crate::project::{Bus, Project, manifest, mesh_binary};
 use crate::usage::Process;
 use crate::{Result, plot};
 
 const SAMPLE_DURATION: Duration = Duration::from_secs(2);
+/// The round trip to a distant broker.
+const DISTANCE: Duration = Duration::from_millis(5);
 
-/// The rows of the table, with the number of operations in flight. The first client of each group is
-/// the reference for its ratios.
-const GROUPS: [(Backend, Workload, usize, &[Variant]); 13] = {
+/// The rows of the table. The first client of each group is the reference for its ratios.
+const GROUPS: &[(Setting, &[Variant])] = {
+    use Backend::{Memory, MeshUp, Postgres, RabbitMq};
     use Variant::{
-        FastStream, HandWritten, Python, RustStream, SdkMemory, SdkSqlite, Service, TypeScript,
+        FastStream, HandWritten, HandWrittenGrouped, HandWrittenSqlite, Python, RustStream,
+        SdkMemory, SdkSqlite, Service, TypeScript,
     };
-    const EVENTS: &[Variant] =
-        &[HandWritten, RustStream, SdkMemory, SdkSqlite, Service, TypeScript, FastStream, Python];
+    const NATS: Backend = Backend::Nats { fsync: true };
+    const EVENTS: &[Variant] = &[
+        HandWritten,
+        HandWrittenSqlite,
+        HandWrittenGrouped,
+        RustStream,
+        SdkMemory,
+        SdkSqlite,
+        Service,
+        TypeScript,
+        FastStream,
+        Python,
+    ];
     const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript, Python];
-    const LIGHT_LOAD: &[Variant] = &[HandWritten, SdkSqlite];
-    [
-        (Backend::MeshUp, Workload::Events, IN_FLIGHT, &[SdkSqlite, Service, TypeScript, Python]),
-        (Backend::MeshUp, Workload::Calls, IN_FLIGHT, &[SdkSqlite, Service, TypeScript, Python]),
-        (Backend::Nats { fsync: true }, Workload::Events, IN_FLIGHT, EVENTS),
-        (Backend::Nats { fsync: true }, Workload::Events, 16, LIGHT_LOAD),
-        (Backend::Nats { fsync: true }, Workload::Events, 1, LIGHT_LOAD),
-        (Backend::Nats { fsync: false }, Workload::Events, IN_FLIGHT, EVENTS),
-        (Backend::Nats { fsync: true }, Workload::Calls, IN_FLIGHT, CALLS),
-        (Backend::Nats { fsync: true }, Workload::Calls, 16, LIGHT_LOAD),
-        (Backend::Nats { fsync: true }, Workload::Calls, 1, LIGHT_LOAD),
-        (Backend::RabbitMq, Workload::Events, IN_FLIGHT, EVENTS),
-        (Backend::RabbitMq, Workload::Calls, IN_FLIGHT, CALLS),
-        (Backend::Postgres, Workload::Events, IN_FLIGHT, &[HandWritten, Service]),
-        (Backend::Memory, Workload::Events, IN_FLIGHT, &[SdkMemory, SdkSqlite, Service]),
+    const SDKS: &[Variant] = &[SdkSqlite, Service, TypeScript, Python];
+    const MAIN_EVENTS: &[Variant] = &[HandWritten, HandWrittenSqlite, SdkSqlite];
+    const MAIN_CALLS: &[Variant] = &[HandWritten, SdkSqlite];
+    &[
+        (Setting::events(MeshUp), SDKS),
+        (Setting::calls(MeshUp), SDKS),
+        (Setting::events(NATS), EVENTS),
+        (Setting { in_flight: 16, ..Setting::events(NATS) }, MAIN_EVENTS),
+        (Setting { in_flight: 1, ..Setting::events(NATS) }, MAIN_EVENTS),
+        (Setting::events(Backend::Nats { fsync: false }), EVENTS),
+        (Setting::calls(NATS), CALLS),
+        (Setting { in_flight: 16, ..Setting::calls(NATS) }, MAIN_CALLS),
+        (Setting { in_flight: 1, ..Setting::calls(NATS) }, MAIN_CALLS),
+        (Setting::events(RabbitMq), EVENTS),
+        (Setting::calls(RabbitMq), CALLS),
+        (Setting::events(Postgres), &[HandWritten, Service]),
+        (Setting::events(Memory), &[SdkMemory, SdkSqlite, Service]),
+        (Setting::events(NATS).distant(), MAIN_EVENTS),
+        (Setting::calls(NATS).distant(), MAIN_CALLS),
+        (Setting::events(RabbitMq).distant(), MAIN_EVENTS),
+        (Setting::calls(RabbitMq).distant(), MAIN_CALLS),
     ]
 };
+
+/// What the rows of a group have in common.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct Setting {
+    backend: Backend,
+    workload: Workload,
+    in_flight: usize,
+    /// The round trip that a proxy adds between the clients and the broker.
+    delay: Option<Duration>,
+}
+
+impl Setting {
+    const fn events(backend: Backend) -> Self {
+        Self { backend, workload: Workload::Events, in_flight: IN_FLIGHT, delay: None }
+    }
+
+    const fn calls(backend: Backend) -> Self {
+        Self { workload: Workload::Calls, ..Self::events(backend) }
+    }
+
+    const fn distant(self) -> Self {
+        Self { delay: Some(DISTANCE), ..self }
+    }
+
+    fn name(self) -> String {
+        let broker = match self.backend {
+            Backend::MeshUp => "mesh up (NATS, fsync)",
+            Backend::Nats { fsync: true } => "NATS, fsync",
+            Backend::Nats { fsync: false } => "NATS, sync every 2 min",
+            Backend::RabbitMq => "RabbitMQ",
+            Backend::Postgres => "PostgreSQL",
+            Backend::Memory => "In memory",
+        };
+        let workload = if self.workload == Workload::Events { "events" } else { "calls" };
+        match (self.delay, self.in_flight) {
+            (Some(delay), _) => format!("{broker}: {workload}, {} ms away", delay.as_millis()),
+            (None, IN_FLIGHT) => format!("{broker}: {workload}"),
+            (None, in_flight) => format!("{broker}: {workload}, {in_flight} in flight"),
+        }
+    }
+
+    /// Returns the address at which the clients reach `broker`, and the proxy that serves it.
+    async fn route_to(self, broker: SocketAddr) -> Result<(SocketAddr, Option<Proxy>)> {
+        let Some(delay) = self.delay else { return Ok((broker, None)) };
+        let proxy = Proxy::start(broker).await?;
+        proxy.delay(delay);
+        Ok((proxy.address(), Some(proxy)))
+    }
+}
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 enum Backend {
@@ -76,6 +147,10 @@ enum Backend {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Variant {
     HandWritten,
+    /// Commits the start and the success of each event.
+    HandWrittenSqlite,
+    /// Commits the starts of the events that have arrived together, and then their successes.
+    HandWrittenGrouped,
     RustStream,
     SdkMemory,
     SdkSqlite,
@@ -85,25 +160,11 @@ enum Variant {
     Python,
 }
 
-fn group_name(backend: Backend, workload: Workload, in_flight: usize) -> String {
-    let broker = match backend {
-        Backend::MeshUp => "mesh up (NATS, fsync)",
-        Backend::Nats { fsync: true } => "NATS, fsync",
-        Backend::Nats { fsync: false } => "NATS, sync every 2 min",
-        Backend::RabbitMq => "RabbitMQ",
-        Backend::Postgres => "PostgreSQL",
-        Backend::Memory => "In memory",
-    };
-    let workload = if workload == Workload::Events { "events" } else { "calls" };
-    match in_flight {
-        IN_FLIGHT => format!("{broker}: {workload}"),
-        _ => format!("{broker}: {workload}, {in_flight} in flight"),
-    }
-}
-
 fn client_name(variant: Variant, workload: Workload) -> &'static str {
     match variant {
         Variant::HandWritten => "hand-written",
+        Variant::HandWrittenSqlite => "hand-written, SQLite",
+        Variant::HandWrittenGrouped => "hand-written, SQLite in groups",
         Variant::RustStream => "RustStream",
         Variant::Service => "SDK as a Service (default)",
         Variant::TypeScript => "SDK in TypeScript (default)",
@@ -118,9 +179,7 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
 /// What a child process measures.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
-    backend: Backend,
-    workload: Workload,
-    in_flight: usize,
+    setting: Setting,
     variant: Variant,
     /// The file that the receiver's store starts as.
     full_store: PathBuf,
@@ -140,16 +199,18 @@ pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>
     let shared = tempfile::tempdir()?;
     let full_store = shared.path().join("full.db");
     fill_store(&full_store).await?;
+    let full_table = shared.path().join("table.db");
+    Table::fill(&full_table)?;
     let mut bars = Vec::new();
     println!(
         "| Broker and workload | Client | Per second | Ratio (range) | p50 ms | p99 ms | Sequential ms \
          | Client CPU µs | Broker CPU µs | Client MB |\n|---|---|{}",
         "--:|".repeat(8)
     );
-    for (backend, workload, in_flight, variants) in GROUPS {
-        let group = group_name(backend, workload, in_flight);
+    for &(setting, variants) in GROUPS {
+        let group = setting.name();
         let selected = variants.iter().copied().filter(|variant| {
-            let row = format!("{group} {}", client_name(*variant, workload));
+            let row = format!("{group} {}", client_name(*variant, setting.workload));
             (cfg!(feature = "ruststream") || *variant != Variant::RustStream)
                 && filters.iter().all(|filter| filter.split('|').any(|word| row.contains(word)))
         });
@@ -157,10 +218,12 @@ pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>
         for _ in 0..rounds {
             for (variant, samples) in &mut rows {
                 let dir = tempfile::tempdir()?;
+                let full_store = match variant {
+                    Variant::HandWrittenSqlite | Variant::HandWrittenGrouped => &full_table,
+                    _ => &full_store,
+                };
                 let job = Job {
-                    backend,
-                    workload,
-                    in_flight,
+                    setting,
                     variant: *variant,
                     full_store: full_store.clone(),
                     dir: dir.path().to_owned(),
@@ -172,7 +235,7 @@ pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>
             }
         }
         for (index, (variant, samples)) in rows.iter().enumerate() {
-            let client = client_name(*variant, workload);
+            let client = client_name(*variant, setting.workload);
             let reference = (index > 0).then(|| rows[0].1.as_slice());
             print_row(if index == 0 { &group } else { "" }, client, samples, reference);
             let rate = median(&sorted(samples.iter().map(|sample| sample.rate)));
@@ -225,7 +288,7 @@ fn print_row(group: &str, client: &str, samples: &[Sample], reference: Option<&[
 
 /// Prepares a broker and takes a sample. RabbitMQ starts slowly, so its node is reused.
 async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Result<Sample> {
-    match job.backend {
+    match job.setting.backend {
         Backend::MeshUp => {
             let project = Project::ring(2, Bus::Default, None)?;
             job.dir = project.credentials();
@@ -233,14 +296,16 @@ async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Res
             job.spawn().await
         }
         Backend::Nats { fsync } => {
-            let server = start_nats(&job, fsync).await?;
-            job.url = format!("tls://{}", server.address());
-            job.broker = server.pid().map(Process);
+            let _nats = start_nats(&mut job, fsync).await?;
             job.spawn().await
         }
         Backend::RabbitMq => {
             let server = rabbitmq.get_or_try_init(start_rabbitmq).await?;
-            let url = |user: &str| server.url_for(user, &password(user), "mesh");
+            let (address, _proxy) = job.setting.route_to(server.address()).await?;
+            let url = |user: &str| {
+                let direct = server.url_for(user, &password(user), "mesh");
+                direct.replace(&server.address().to_string(), &address.to_string())
+            };
             job.write_credentials(server.certificate(), url)?;
             (job.url, job.broker) = (url(amqp::USER), server.pid().map(Process));
             job.spawn().await
@@ -248,17 +313,16 @@ async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Res
         Backend::Postgres => {
             install::ensure_postgres()?;
             let database = PostgresServer::launch().await?;
-            let server = start_nats(&job, false).await?;
-            job.url = format!("tls://{}", server.address());
+            let _nats = start_nats(&mut job, false).await?;
             job.database = database.url();
-            job.broker = server.pid().map(Process);
             job.spawn().await
         }
         Backend::Memory => job.spawn().await,
     }
 }
 
-async fn start_nats(job: &Job, fsync: bool) -> Result<NatsServer> {
+/// Starts a server and points `job` at it.
+async fn start_nats(job: &mut Job, fsync: bool) -> Result<(NatsServer, Option<Proxy>)> {
     let certificate = Certificate::local()?;
     let interval = if fsync { "always" } else { "2m" };
     let config = NatsConfig::new().tls(certificate.clone()).with(format!(
@@ -268,11 +332,14 @@ async fn start_nats(job: &Job, fsync: bool) -> Result<NatsServer> {
         job.dir
     ));
     let server = NatsServer::launch(config).await?;
-    job.write_credentials(&certificate, |_| server.url_for("open", "open"))?;
+    let (address, proxy) = job.setting.route_to(server.address()).await?;
+    job.url = format!("tls://{address}");
+    job.broker = server.pid().map(Process);
+    job.write_credentials(&certificate, |_| format!("tls://open:open@{address}"))?;
     let controller = mesh_sdk::connect(job.dir.join("controller.json")).await?;
     let topology = pair()?.topology()?.with_event_batches(fsync);
     controller.administration()?.assert(&topology, DriftMode::Reconcile).await?;
-    Ok(server)
+    Ok((server, proxy))
 }
 
 async fn start_rabbitmq() -> Result<RabbitServer> {
@@ -298,11 +365,15 @@ impl Job {
 
     /// Returns the directory in which the SDK keeps its stores if `MESH_STATE` is `dir`.
     fn stores(&self) -> Result<PathBuf> {
-        if matches!(self.backend, Backend::Memory) {
+        if matches!(self.setting.backend, Backend::Memory) {
             return Ok(self.dir.clone());
         }
         let credential = Credential::parse(fs::read(self.dir.join("n1.m1.json"))?)?;
         Ok(self.dir.join(credential.mesh_id().ok_or("the credential names no mesh")?.as_str()))
+    }
+
+    fn receiver_store(&self) -> Result<PathBuf> {
+        Ok(self.stores()?.join("n1.m1.db"))
     }
 
     /// Returns the program that takes the sample.
@@ -330,14 +401,14 @@ impl Job {
             }
         };
         let Process(broker) = self.broker.ok_or("the broker's process is unknown")?;
-        command.arg(format!("{:?}", self.workload)).arg(&self.dir).arg(broker.to_string());
+        command.arg(format!("{:?}", self.setting.workload)).arg(&self.dir).arg(broker.to_string());
         command.arg(&self.url);
         command.env("MESH_BIN", mesh_binary()?).env("MESH_LOG", "error");
         Ok(command)
     }
 
     async fn spawn(&self) -> Result<Sample> {
-        let store = self.stores()?.join("n1.m1.db");
+        let store = self.receiver_store()?;
         fs::create_dir_all(self.stores()?)?;
         fs::copy(&self.full_store, &store)?;
         // Otherwise the kernel would write the copy to disk during the sample.
@@ -346,7 +417,7 @@ impl Job {
         command.env("SSL_CERT_FILE", self.dir.join("server.pem")).env_remove("SSL_CERT_DIR");
         let output = command.stdout(Stdio::piped()).spawn()?.wait_with_output().await?;
         if !output.status.success() {
-            return Err(format!("{:?} failed on {:?}", self.variant, self.backend).into());
+            return Err(format!("{:?} failed on {:?}", self.variant, self.setting.backend).into());
         }
         Ok(serde_json::from_slice(&output.stdout)?)
     }
@@ -357,8 +428,18 @@ pub(crate) async fn sample(job: Job) -> Result {
     #[cfg(feature = "ruststream")]
     use crate::clients::ruststream::{OnAmqp, OnNats};
 
+    let Setting { backend, workload, in_flight, .. } = job.setting;
+    let hand_written = async |handler| -> Result<Arc<dyn Client>> {
+        Ok(match backend {
+            Backend::RabbitMq => {
+                Arc::new(amqp::Amqp::start(&job.url, handler).await?) as Arc<dyn Client>
+            }
+            _ => Arc::new(nats::Nats::start(&job.url, handler).await?),
+        })
+    };
+    let sqlite = |size| Table::open(&job.receiver_store()?, size).map(EventHandler::Sqlite);
     let memory_mesh;
-    let client: Arc<dyn Client> = match (job.variant, job.backend) {
+    let client: Arc<dyn Client> = match (job.variant, backend) {
         (Variant::HandWritten, Backend::Postgres) => {
             Arc::new(postgres::HandWritten::start(&job.url, &job.database).await?)
         }
@@ -366,8 +447,9 @@ pub(crate) async fn sample(job: Job) -> Result {
             let connector = Connector::Credentials(&job.dir);
             Arc::new(postgres::Services::start(&connector, &job.database).await?)
         }
-        (Variant::HandWritten, Backend::RabbitMq) => Arc::new(amqp::Amqp::start(&job.url).await?),
-        (Variant::HandWritten, _) => Arc::new(nats::Nats::start(&job.url).await?),
+        (Variant::HandWritten, _) => hand_written(EventHandler::in_memory()).await?,
+        (Variant::HandWrittenSqlite, _) => hand_written(sqlite(1)?).await?,
+        (Variant::HandWrittenGrouped, _) => hand_written(sqlite(BATCH_SIZE)?).await?,
         #[cfg(feature = "ruststream")]
         (Variant::RustStream, Backend::RabbitMq) => Arc::new(OnAmqp::start(&job.url).await?),
         #[cfg(feature = "ruststream")]
@@ -387,10 +469,8 @@ pub(crate) async fn sample(job: Job) -> Result {
             }
         }
     };
-    let sample = job
-        .workload
-        .measure(&client, job.broker.as_slice(), job.in_flight, SAMPLE_DURATION)
-        .await?;
+    let sample =
+        workload.measure(&client, job.broker.as_slice(), in_flight, SAMPLE_DURATION).await?;
     println!("{}", serde_json::to_string(&sample)?);
     Ok(())
 }

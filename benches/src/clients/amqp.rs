@@ -19,9 +19,8 @@ use lapin::{BasicProperties, Channel, Connection, Consumer};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{
-    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
-};
+use super::handler::EventHandler;
+use super::{BATCH_SIZE, EVENT_ID, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn};
 use crate::Result;
 use crate::load::{Client, Order};
 
@@ -88,19 +87,18 @@ impl Channels {
 }
 
 impl Amqp {
-    pub(crate) async fn start(url: &str) -> Result<Self> {
+    pub(crate) async fn start(url: &str, mut handler: EventHandler) -> Result<Self> {
         let receiver = Channels::open(url).await?;
-        let mut batches = receiver.consume(EVENT_QUEUE, false).await?.try_ready_chunks(16);
+        let mut batches = receiver.consume(EVENT_QUEUE, false).await?.try_ready_chunks(BATCH_SIZE);
         let calls = receiver.consume(TOOL_QUEUE, true).await?;
         spawn(async move {
-            let mut handler = EventHandler::new();
             while let Some(events) = batches.try_next().await? {
-                for event in &events {
+                handler.handle(events.iter().map(|event| {
                     let headers = event.properties.headers().as_ref();
                     let id =
                         headers.and_then(|table| table.inner().get(EVENT_ID)?.as_long_string());
-                    handler.handle(id.map(|id| id.as_bytes()), &event.data)?;
-                }
+                    (id.map(|id| id.as_bytes()), &*event.data)
+                }))?;
                 if let Some(last) = events.last() {
                     last.ack(BasicAckOptions { multiple: true }).await?;
                 }

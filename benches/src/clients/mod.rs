@@ -4,6 +4,7 @@
 //! headers, wait for the broker's confirmation, skip duplicates and acknowledge each event.
 
 pub(crate) mod amqp;
+pub(crate) mod handler;
 pub(crate) mod nats;
 pub(crate) mod postgres;
 #[cfg(feature = "ruststream")]
@@ -11,13 +12,13 @@ pub(crate) mod ruststream;
 pub(crate) mod sdk;
 pub(crate) mod service;
 
-use std::num::NonZeroUsize;
-
-use lru::LruCache;
+use std::time::UNIX_EPOCH;
 
 use crate::Result;
 use crate::load::Order;
 
+/// The most events that a hand-written receiver takes at once. The SDK runs as many handlers.
+pub(crate) const BATCH_SIZE: usize = 16;
 const EVENT_ID: &str = "x-event-id";
 const CONTENT_TYPE: Header<'_> = ("content-type", "application/json");
 const REQUEST_HEADERS: [Header<'_>; 2] = [CONTENT_TYPE, ("x-timeout-ms", "30000")];
@@ -29,24 +30,10 @@ fn event_headers(id: &str) -> [Header<'_>; 5] {
     [(EVENT_ID, id), ("x-source", "m0"), ("x-node", "n1"), time, CONTENT_TYPE]
 }
 
+/// Returns an ID that starts with the time, like the SDK's, so that an index grows at its end.
 fn random_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
-/// The event handler of the clients other than the SDK. It remembers recent event IDs in memory.
-struct EventHandler(LruCache<Vec<u8>, ()>);
-
-impl EventHandler {
-    fn new() -> Self {
-        Self(LruCache::new(const { NonZeroUsize::new(100_000).unwrap() }))
-    }
-
-    fn handle(&mut self, id: Option<&[u8]>, payload: &[u8]) -> Result {
-        if self.0.put(id.ok_or("an event has no ID")?.to_vec(), ()).is_none() {
-            serde_json::from_slice::<Order>(payload)?.handled();
-        }
-        Ok(())
-    }
+    let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    format!("{millis:012x}{:020x}", rand::random::<u128>() >> 48)
 }
 
 /// The tool of the clients other than the SDK.

@@ -4,11 +4,10 @@ use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self};
 use async_nats::{HeaderMap, HeaderName, Subject};
 use async_trait::async_trait;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use super::{
-    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
-};
+use super::handler::EventHandler;
+use super::{BATCH_SIZE, EVENT_ID, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn};
 use crate::Result;
 use crate::load::{Client, Order};
 
@@ -21,19 +20,22 @@ pub(crate) struct Nats {
 }
 
 impl Nats {
-    pub(crate) async fn start(url: &str) -> Result<Self> {
+    pub(crate) async fn start(url: &str, mut handler: EventHandler) -> Result<Self> {
         let receiver = async_nats::connect(url).await?;
         let jetstream = jetstream::new(receiver.clone());
         let consumer: PullConsumer = jetstream.get_consumer_from_stream("n1_m1", "EVENTS").await?;
-        let mut events = consumer.messages().await?;
+        let mut batches = consumer.messages().await?.try_ready_chunks(BATCH_SIZE);
         let mut calls = receiver.queue_subscribe(TOOL, "serve".to_owned()).await?;
         receiver.flush().await?;
         spawn(async move {
-            let mut handler = EventHandler::new();
-            while let Some(event) = events.next().await.transpose()? {
-                let id = event.headers.as_ref().and_then(|headers| headers.get(EVENT_ID));
-                handler.handle(id.map(|id| id.as_str().as_bytes()), &event.payload)?;
-                event.ack().await?;
+            while let Some(events) = batches.try_next().await? {
+                handler.handle(events.iter().map(|event| {
+                    let id = event.headers.as_ref().and_then(|headers| headers.get(EVENT_ID));
+                    (id.map(|id| id.as_str().as_bytes()), &*event.payload)
+                }))?;
+                for event in events {
+                    event.ack().await?;
+                }
             }
             Ok(())
         });

@@ -15,8 +15,9 @@ use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool};
 use tokio::sync::Notify;
 
+use super::handler::EventHandler;
 use super::sdk::Connector;
-use super::{EVENT_ID, EventHandler, nats, random_id, spawn};
+use super::{EVENT_ID, nats, random_id, spawn};
 use crate::Result;
 use crate::load::{Client, Order};
 
@@ -101,9 +102,9 @@ impl HandWritten {
         let consumer: PullConsumer = sender.get_consumer_from_stream("n1_m0", "EVENTS").await?;
         let mut events = consumer.messages().await?;
         spawn(async move {
-            let mut handler = EventHandler::new();
+            let mut handler = EventHandler::in_memory();
             while let Some(event) = events.next().await.transpose()? {
-                handler.handle(event_id(&event).map(str::as_bytes), &event.payload)?;
+                handler.handle([(event_id(&event).map(str::as_bytes), &*event.payload)])?;
                 event.ack().await?;
             }
             Ok(())

@@ -23,10 +23,9 @@ use ruststream_nats::{
 };
 
 use super::amqp::{EVENT_EXCHANGE, EVENT_KEY, EVENT_QUEUE, PREFETCH, TOOL_QUEUE};
+use super::handler::EventHandler;
 use super::nats::TOOL;
-use super::{
-    EVENT_ID, EventHandler, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn,
-};
+use super::{EVENT_ID, Header, REQUEST_HEADERS, echo, event_headers, random_id, spawn};
 use crate::Result;
 use crate::load::{Client, Order, TIMEOUT};
 
@@ -43,9 +42,9 @@ fn headers(list: &[Header<'_>]) -> HeaderMap {
 
 async fn handle_events(mut subscriber: impl Subscriber) -> Result {
     let mut events = pin!(subscriber.stream());
-    let mut handler = EventHandler::new();
+    let mut handler = EventHandler::in_memory();
     while let Some(event) = events.try_next().await? {
-        handler.handle(event.headers().get(EVENT_ID), event.payload())?;
+        handler.handle([(event.headers().get(EVENT_ID), event.payload())])?;
         event.ack().await?;
     }
     Ok(())
