@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 mod core_libraries;
+mod delivery;
 mod dependencies;
 mod embedding;
 mod output;

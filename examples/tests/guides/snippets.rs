@@ -55,6 +55,11 @@ fn core_libraries() {
 }
 
 #[test]
+fn delivery() {
+    assert_snippets("../concepts/delivery.md", &["tests/guides/delivery.rs"]);
+}
+
+#[test]
 fn embedding() {
     let sources = ["examples/embed_in_axum.rs", "tests/guides/embedding.rs"];
     assert_snippets("rust.md", &sources);
