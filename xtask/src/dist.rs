@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::Result;
-use crate::process::{command, output, root, run};
+use crate::process::{command, output, path_with, root, run};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The oldest systems on which the binary runs.
@@ -213,12 +213,11 @@ impl Packager {
 
 /// Installs the packaging tools into a virtual environment, and returns `PATH` with them first.
 fn install_python_tools() -> Result<OsString> {
-    let bin = root().join("target/tools/dist/bin");
+    let bin = "target/tools/dist/bin";
     run(&mut command("python3", "-m venv target/tools/dist"))?;
     let install = "install --quiet --only-binary=:all: --requirement xtask/dist/requirements.txt";
-    run(&mut command(bin.join("pip"), install))?;
-    let rest = env::var_os("PATH").unwrap_or_default();
-    Ok(env::join_paths([bin].into_iter().chain(env::split_paths(&rest)))?)
+    run(&mut command(root().join(bin).join("pip"), install))?;
+    path_with(bin)
 }
 
 /// Makes npm install the right platform's binary together with the client. A private client has no

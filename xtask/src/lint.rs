@@ -1,10 +1,11 @@
 //! Static checks.
 
 use crate::Result;
-use crate::process::{cargo, cargo_tool, command, output, root, run};
+use crate::process::{cargo, cargo_tool, command, output, path_with, root, run};
 
 const RUFF: &str = "0.17.8";
 const BIOME: &str = "2.6.12";
+const CARGO_HACK: &str = "0.6.45";
 
 /// The crates that each crate must not depend on, directly or indirectly, with its default
 /// features. `crates/mesh-core/clippy.toml` also forbids `mesh-core` to use the standard library's
@@ -51,7 +52,17 @@ pub(crate) fn all() -> Result {
 /// Runs clippy on each published crate with each of its features alone.
 pub(crate) fn each_feature() -> Result {
     let clippy = "clippy --each-feature --ignore-private --workspace --locked -- -D warnings";
-    run(&mut cargo_tool("hack", "0.6.45", clippy)?)
+    run(&mut cargo_tool("hack", CARGO_HACK, clippy)?)
+}
+
+/// Compiles each published crate with the oldest versions of its direct dependencies that its
+/// manifest allows. The manifests and the lock file are changed until the check ends.
+pub(crate) fn minimum_versions() -> Result {
+    // cargo-minimal-versions runs cargo-hack.
+    run(&mut cargo_tool("hack", CARGO_HACK, "--version")?)?;
+    let check = "check --direct --workspace --no-private --all-features";
+    run(cargo_tool("minimal-versions", "0.1.38", check)?
+        .env("PATH", path_with("target/tools/bin")?))
 }
 
 /// Runs the space-separated `checks` of cargo-deny, which `deny.toml` configures.

@@ -1,6 +1,6 @@
 //! Runs cargo and other programs at the workspace root.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -54,6 +54,12 @@ pub(crate) fn tool(name: &str, version: &str, arguments: &str) -> Result<Command
         run(cargo(&install).arg(tools).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
     Ok(command(program, arguments))
+}
+
+/// Returns `PATH` with `directory`, which is relative to the workspace root, first.
+pub(crate) fn path_with(directory: &str) -> Result<OsString> {
+    let rest = env::var_os("PATH").unwrap_or_default();
+    Ok(env::join_paths(iter::once(root().join(directory)).chain(env::split_paths(&rest)))?)
 }
 
 /// Prints and runs a command. Fails if the command does.

@@ -31,6 +31,7 @@ const STAGES: &[(&str, Stage)] = &[
     ("oldest-nats", Stage::Task(oldest_nats)),
     ("artefacts", Stage::Task(artefacts)),
     ("features", Stage::Task(lint::each_feature)),
+    ("minimum-versions", Stage::Task(lint::minimum_versions)),
     ("dependencies", Stage::Task(|| lint::deny("bans licenses sources"))),
     ("book", Stage::Task(crate::book)),
 ];
