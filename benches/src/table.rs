@@ -164,7 +164,7 @@ fn client_name(variant: Variant, workload: Workload) -> &'static str {
     match variant {
         Variant::HandWritten => "hand-written",
         Variant::HandWrittenSqlite => "hand-written, SQLite",
-        Variant::HandWrittenGrouped => "hand-written, SQLite in groups",
+        Variant::HandWrittenGrouped => "hand-written, in groups",
         Variant::RustStream => "RustStream",
         Variant::Service => "SDK as a Service (default)",
         Variant::TypeScript => "SDK in TypeScript (default)",
