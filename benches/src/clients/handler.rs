@@ -62,7 +62,8 @@ impl Table {
     pub(crate) fn fill(file: &Path) -> Result {
         let db = Connection::open(file)?;
         db.execute_batch(
-            "PRAGMA journal_mode = wal;
+            "PRAGMA page_size = 1024;
+            PRAGMA journal_mode = wal;
             CREATE TABLE events (id BLOB PRIMARY KEY, starts INTEGER, succeeded INTEGER) WITHOUT ROWID",
         )?;
         let fill =
@@ -74,7 +75,12 @@ impl Table {
 
     pub(crate) fn open(file: &Path, group_size: usize) -> Result<Self> {
         let db = Connection::open(file)?;
-        db.pragma_update(None, "synchronous", "normal")?;
+        // These and the page size are the settings of the SDK's store.
+        db.execute_batch(
+            "PRAGMA synchronous = normal;
+            PRAGMA cache_size = -8192;
+            PRAGMA wal_autocheckpoint = 3906",
+        )?;
         Ok(Self { db, group_size, added_rows: 0 })
     }
 
