@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::process::{cargo, cargo_tool, output, root, run};
 
-const CARGO_FUZZ_VERSION: &str = "0.13.1";
+const CARGO_FUZZ_VERSION: &str = "0.13.2";
 
 /// Fuzzes each target in turn. `arguments` are an optional number of seconds and target names.
 pub(crate) fn fuzz(arguments: &[&str]) -> Result {

@@ -5,7 +5,7 @@ use crate::process::{cargo, cargo_tool, command, output, path_with, root, run};
 
 const RUFF: &str = "0.17.8";
 const BIOME: &str = "2.6.12";
-const CARGO_HACK: &str = "0.6.45";
+const CARGO_HACK: &str = "0.6.48";
 
 /// The crates that each crate must not depend on, directly or indirectly, with its default
 /// features. `crates/mesh-core/clippy.toml` also forbids `mesh-core` to use the standard library's
@@ -68,7 +68,7 @@ pub(crate) fn minimum_versions() -> Result {
 /// Runs the space-separated `checks` of cargo-deny, which `deny.toml` configures.
 pub(crate) fn deny(checks: &str) -> Result {
     let arguments = format!("--locked check --hide-inclusion-graph {checks}");
-    run(&mut cargo_tool("deny", "0.20.2", &arguments)?)
+    run(&mut cargo_tool("deny", "0.22.3", &arguments)?)
 }
 
 /// Checks the Python client and the examples' services with Ruff.

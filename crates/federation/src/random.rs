@@ -3,7 +3,7 @@ use std::fmt;
 use mesh_core::mx::ReplyId;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 /// A source of random bits for IDs. Use [`OsRandom`] in production and [`SeededRandom`] in
 /// reproducible tests.
@@ -29,7 +29,7 @@ impl OsRandom {
     /// Creates an independently seeded generator.
     #[must_use]
     pub fn new() -> Self {
-        Self(Mutex::new(StdRng::from_os_rng()))
+        Self(Mutex::new(rand::make_rng()))
     }
 }
 

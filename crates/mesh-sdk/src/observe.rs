@@ -24,7 +24,7 @@ use metrics::{
 };
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tracing::{Instrument as _, Span};
 
 use crate::error::PublishError;
@@ -408,7 +408,7 @@ impl Observer {
             interrupted_events: AtomicU64::new(0),
             timed_out_handlers: AtomicU64::new(0),
             clock: Arc::clone(connection.clock()),
-            rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
+            rng: Mutex::new(seed.map_or_else(rand::make_rng, StdRng::seed_from_u64)),
             propagator,
             handler_wrapper: None,
         }

@@ -83,7 +83,7 @@ impl Broker {
             like_rabbitmq: false,
             restrictions: Mutex::default(),
             sessions_created: AtomicU64::new(0),
-            rng: Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)),
+            rng: Mutex::new(seed.map_or_else(rand::make_rng, StdRng::seed_from_u64)),
             subscribers: Subscribers::new(),
             pending: PendingRequests::default(),
             streams: RwLock::default(),

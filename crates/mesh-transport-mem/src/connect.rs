@@ -26,7 +26,7 @@ use mesh_core::port::{
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 

@@ -360,4 +360,8 @@ function exit(reason) {
   process.exit(1);
 }
 
-module.exports = { Broker, checkHandler, connect, exit, onSignal };
+exports.Broker = Broker;
+exports.checkHandler = checkHandler;
+exports.connect = connect;
+exports.exit = exit;
+exports.onSignal = onSignal;

@@ -59,4 +59,8 @@ class Undecodable extends Error {
   name = "Undecodable";
 }
 
-module.exports = { MeshError, Reject, Retry, ToolFailure, Undecodable };
+exports.MeshError = MeshError;
+exports.Reject = Reject;
+exports.Retry = Retry;
+exports.ToolFailure = ToolFailure;
+exports.Undecodable = Undecodable;

@@ -1,7 +1,7 @@
 // Converts between JSON text and values, without the silent changes of `JSON.parse` and `JSON.stringify`.
 //
-// Those two are still used wherever they are exact, because they are several times as fast. Only an integer beyond
-// ±(2⁵³ − 1) needs lossless-json, which is loaded when the first one is seen.
+// A reviver or a replacer makes those two several times as slow, so only a payload with an integer beyond ±(2⁵³ − 1)
+// gets one.
 
 "use strict";
 
@@ -26,12 +26,12 @@ class RawJson {
  * @returns {any}
  */
 function decode(text) {
-  if (!LONG_INTEGER.test(text)) return JSON.parse(text);
-  const { isInteger, parse } = require("lossless-json");
-  return parse(text, null, {
-    parseNumber: (digits) => (isInteger(digits) && !Number.isSafeInteger(+digits) ? BigInt(digits) : +digits),
-    onDuplicateKey: ({ newValue }) => newValue,
-  });
+  return JSON.parse(text, LONG_INTEGER.test(text) ? readLargeInteger : undefined);
+}
+
+/** @type {(key: string, value: unknown, context?: { source?: string }) => unknown} */
+function readLargeInteger(_key, value, { source = "" } = {}) {
+  return !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value;
 }
 
 /**
@@ -43,10 +43,16 @@ function decode(text) {
 function encode(value) {
   if (value instanceof RawJson) return value.text;
   const { hasLargeInteger } = inspect(value ?? null, "the payload");
-  if (!hasLargeInteger) return JSON.stringify(value ?? null);
+  return JSON.stringify(value ?? null, hasLargeInteger ? writeLargeInteger : undefined);
+}
+
+/** @type {(this: any, key: string, converted: any) => unknown} */
+function writeLargeInteger(key, converted) {
+  // Many programs define `BigInt.prototype.toJSON`, which would turn the integer into a string.
+  const value = typeof this[key] === "bigint" ? this[key] : converted;
+  if (typeof value === "bigint") return JSON.rawJSON(String(value));
   // Such a number may have been rounded already. With an exponent, no receiver takes it for an exact integer.
-  const withExponent = { test: isUnsafeInteger, stringify: (/** @type {any} */ number) => number.toExponential() };
-  return /** @type {string} */ (require("lossless-json").stringify(value, undefined, undefined, [withExponent]));
+  return isUnsafeInteger(value) ? JSON.rawJSON(value.toExponential()) : value;
 }
 
 /** @param {unknown} value */

@@ -93,4 +93,6 @@ function untilAborted(promise, signal) {
   });
 }
 
-module.exports = { Received, Run, untilAborted };
+exports.Received = Received;
+exports.Run = Run;
+exports.untilAborted = untilAborted;

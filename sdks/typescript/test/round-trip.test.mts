@@ -5,7 +5,7 @@ import { randomUUID } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import { test } from "node:test";
 
-import fc from "fast-check";
+import * as fc from "fast-check";
 import { RawJson, Service } from "meshbus";
 
 const LANGUAGES = ["python", "rust", "typescript"];

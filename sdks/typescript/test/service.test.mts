@@ -32,6 +32,14 @@ test("a wrong payload is undecodable or a refused call", async (t) => {
   assert.match(`${failure?.code} ${failure?.message}`, /^MESH\.BAD_REQUEST input\.id: /);
 });
 
+test("a bigint arrives as an integer although the program gives it a toJSON", async (t) => {
+  Object.assign(BigInt.prototype, { toJSON: BigInt.prototype.toString });
+  t.after(() => Reflect.deleteProperty(BigInt.prototype, "toJSON"));
+  const mesh = await TestMesh.start(new Service("stock").serve("echo", (input) => input));
+  t.after(() => mesh.close());
+  assert.deepEqual(await mesh.request("echo", { id: 2n ** 63n }), { id: 2n ** 63n });
+});
+
 test("a failure is logged with its event", async (t) => {
   const log = t.mock.method(console, "error", () => {});
   const stock = new Service("stock", { version: "2", delivery: { max_attempts: 1 } });

@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use mesh_transport_util::tls::crypto_provider;
 use reqwest::{Client, RequestBuilder};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 /// Returns a client for plain HTTP on loopback. It keeps no idle connections, because tests share
@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 pub(crate) fn client() -> &'static Client {
     static CLIENT: std::sync::LazyLock<Client> = std::sync::LazyLock::new(|| {
         // reqwest requires a TLS configuration even when no request uses it.
-        let tls = ClientConfig::builder_with_provider(default_provider().into())
+        let tls = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .expect("ring supports the default TLS versions")
             .with_root_certificates(RootCertStore::empty())

@@ -39,13 +39,13 @@ pub const RABBITMQ_OLDEST: &str = "3.10.8";
 /// The PostgreSQL version that the tests use by default.
 pub const POSTGRES_CURRENT: &str = "18.6";
 /// The Node.js version that the tests install if `PATH` has no supported one.
-const NODE_CURRENT: &str = "22.22.3";
+const NODE_CURRENT: &str = "26.10.0";
 /// The oldest supported major version of Node.js.
-const NODE_OLDEST: u32 = 20;
+const NODE_OLDEST: u32 = 26;
 /// The version of the API server that checks the example's manifests.
 const KUBERNETES_CURRENT: &str = "1.34.3";
 /// The version that the benchmark compares the Python SDK with.
-const FASTSTREAM_CURRENT: &str = "0.7.8";
+const FASTSTREAM_CURRENT: &str = "0.7.9";
 /// The version of the library that drives Chromium. It has no dependencies.
 const PLAYWRIGHT_CURRENT: &str = "1.66.1";
 
@@ -237,7 +237,7 @@ pub fn install_python() -> Result<PathBuf, ServerError> {
     Ok(python_path())
 }
 
-/// Returns the directory that contains `node` and `npm`: one on `PATH` with Node.js 20 or newer, or
+/// Returns the directory that contains `node` and `npm`: one on `PATH` with Node.js 26 or newer, or
 /// else one that it installs under `target/tools`. Put it first on the `PATH` of `npm`, which looks
 /// for `node` there.
 ///

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use mesh_core::credential::Fingerprint;
+use mesh_transport_util::tls::crypto_provider;
 use mesh_transport_util::tls::{Tls, Trust};
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -23,7 +23,7 @@ pub(crate) fn connector(pinned: &str) -> io::Result<TlsConnector> {
 
 /// Returns an acceptor that uses the certificate and key without checking that they match.
 pub fn acceptor(pair: &Certificate) -> io::Result<TlsAcceptor> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     let key = PrivateKeyDer::from_pem_slice(pair.key_pem().as_bytes()).map_err(io::Error::other)?;
     let key = provider.key_provider.load_private_key(key).map_err(io::Error::other)?;
     let certified_key = CertifiedKey::new(vec![pair.der().to_vec().into()], key);

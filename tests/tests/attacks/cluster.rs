@@ -9,12 +9,13 @@ use mesh_admin::supervisor::{Command, LogSink, Program, Settings, Supervisor};
 use mesh_tests::schedule::Weight;
 use mesh_tests::servers::nats::{ClusterFiles, find_program};
 use mesh_transport_util::SystemClock;
+use mesh_transport_util::tls::crypto_provider;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::attack::{Attack, Outcome};
 use crate::helpers::wait_for;
@@ -97,7 +98,7 @@ async fn attack_listeners() -> FixtureResult<()> {
 fn connector(root: &Path, identity: Option<&[PathBuf; 2]>) -> FixtureResult<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(root)?)?;
-    let builder = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
+    let builder = ClientConfig::builder_with_provider(crypto_provider());
     let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
     let Some([certificate, key]) = identity else {
         return Ok(Arc::new(builder.with_no_client_auth()).into());

@@ -11,7 +11,7 @@ use mesh_testkit::strategies::{GeneratedMesh, mesh};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// An isolation and reply mode, as the `[bus]` section of a mesh file.
 #[derive(Clone, Copy, Debug)]

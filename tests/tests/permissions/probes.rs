@@ -7,7 +7,7 @@ use mesh_core::port::QueueGroup;
 use mesh_core::subject::{Filter, Subject};
 use mesh_policy::compose::{Composition, User};
 use mesh_policy::perm::Action;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 

@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use mesh_core::port::Clock;
 use parking_lot::RwLock;
-use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::crypto::ring::sign::any_supported_type;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{InconsistentKeys, ServerConfig};
@@ -136,7 +136,7 @@ impl HttpsServer {
         clock: Arc<dyn Clock>,
     ) -> Result<Self, ServeError> {
         let certificate = Arc::new(Certificate { current: RwLock::new(files.load()?), files });
-        let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        let mut config = ServerConfig::builder_with_provider(super::crypto_provider())
             .with_safe_default_protocol_versions()
             .map_err(|_| ServeError::Tls)?
             .with_no_client_auth()

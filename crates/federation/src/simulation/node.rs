@@ -14,7 +14,7 @@ use mesh_core::mx::{
 use mesh_core::name::RealmName;
 use mesh_core::port::ErrorKind;
 use mesh_core::subject::Subject;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Deserialize;
 
 use super::state::{Event, MAX_TIMER_DELAY, Simulation};

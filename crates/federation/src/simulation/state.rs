@@ -10,7 +10,7 @@ use mesh_core::name::RealmName;
 use mesh_core::subject::Subject;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::router::Routes;
 use crate::testing::{now_at, realm};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mesh_core::mx::{Address, Envelope, MailboxKind, MsgType, Party, Profile, Shard, Topic};
 use mesh_core::name::RealmName;
 use mesh_core::subject::Subject;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
 use super::state::{Event, SentMessage, Simulation};

@@ -24,11 +24,6 @@ impl Digest {
     pub fn compute(bytes: impl AsRef<[u8]>) -> Self {
         Self(Sha256::digest(bytes).into())
     }
-
-    #[cfg(feature = "supervisor")]
-    pub(crate) fn from_hash(hash: Sha256) -> Self {
-        Self(hash.finalize().into())
-    }
 }
 
 impl fmt::Display for Digest {

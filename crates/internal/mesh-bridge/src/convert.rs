@@ -206,7 +206,7 @@ pub(crate) fn full_name(module: &ModuleName, event: &EventName) -> String {
 }
 
 pub(crate) fn digest(name: &str, body: &[u8]) -> String {
-    format!("{:x}", hash([name.as_bytes(), body]))
+    hex::encode(hash([name.as_bytes(), body]))
 }
 
 /// Hashes each part with its length, so that different lists cannot run together into the same bytes.

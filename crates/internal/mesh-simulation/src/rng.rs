@@ -2,7 +2,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use siphasher::sip::SipHasher13;
 
 /// A seeded random number generator.

@@ -4,12 +4,12 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
+use mesh_transport_util::tls::crypto_provider;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 use crate::sdk::test_mesh::BrokerKind;
@@ -69,8 +69,7 @@ impl Impostor {
 pub(crate) fn wrong_certificate() -> Result<TlsAcceptor, WireError> {
     let identity = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
     let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-    #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
-    let config = ServerConfig::builder_with_provider(ring::default_provider().into())
+    let config = ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![identity.cert.der().clone()], key)?;

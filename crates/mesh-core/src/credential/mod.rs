@@ -692,7 +692,9 @@ impl fmt::Debug for ControllerKey {
 /// Keeps only the offset, because base64's own message would quote part of the secret.
 fn base64_error(cause: &DecodeError) -> CredentialErrorKind {
     let offset = match *cause {
-        DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol(offset, _) => offset,
+        DecodeError::InvalidByte(offset, _) | DecodeError::InvalidLastSymbol { offset, .. } => {
+            offset
+        }
         DecodeError::InvalidLength(length) => length,
         DecodeError::InvalidPadding => 0,
     };

@@ -1,6 +1,6 @@
 //! Event patterns, as written in a manifest's `consumes` list.
 
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use crate::binding::BindingPattern;
 use crate::name::{EventName, ModuleName, NameError};
@@ -14,7 +14,7 @@ use crate::text::impl_text;
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct EventPattern {
     text: String,
-    filters: SmallVec<[Filter; 2]>,
+    filters: SmallVec<Filter, 2>,
 }
 
 /// The error returned for an invalid [`EventPattern`].
@@ -78,14 +78,14 @@ impl EventPattern {
             validation.map_err(|error| PatternError::Token { offset, error })?;
             offset += token.len() + 1;
         }
-        let filters = if text.ends_with('#') {
+        let filters: SmallVec<_, _> = if text.ends_with('#') {
             let pattern = BindingPattern::new(text)?;
             let translated = pattern
                 .to_filters()
                 .map_err(|error| PatternError::HashNotLast { offset: error.offset })?;
             translated.into_iter().filter_map(Self::restrict_to_events).collect()
         } else {
-            Self::restrict_to_events(filter).map_or_else(SmallVec::new, |filter| smallvec![filter])
+            Self::restrict_to_events(filter).into_iter().collect()
         };
         if filters.is_empty() {
             return Err(PatternError::OneToken);

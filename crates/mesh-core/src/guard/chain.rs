@@ -60,7 +60,7 @@ const DECODE: &str = "decode";
 /// The reservations made for a message by [`GuardChain::admit`]. Drop them once the message is
 /// handled, or pass them to [`GuardChain::release`] if it is not.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reservations(SmallVec<[HeldReservation; 4]>);
+pub struct Reservations(SmallVec<HeldReservation, 4>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct HeldReservation {

@@ -111,7 +111,9 @@ macro_rules! name_type {
 
 name_type!(
     /// A machine of the mesh: `[a-z0-9][a-z0-9-]{0,62}`, one subject token, not reserved.
-    NodeName, "node name", |text| {
+    NodeName,
+    "node name",
+    |text| {
         check_label(text)?;
         check_not_reserved(text, RESERVED_NODES)
     }
@@ -119,7 +121,9 @@ name_type!(
 
 name_type!(
     /// A service of the mesh: `[a-z0-9][a-z0-9-]{0,62}`, one subject token, not reserved.
-    ModuleName, "module name", |text| {
+    ModuleName,
+    "module name",
+    |text| {
         check_label(text)?;
         check_not_reserved(text, RESERVED_MODULES)
     }
@@ -127,34 +131,46 @@ name_type!(
 
 name_type!(
     /// A person who may call tools: `[a-z0-9][a-z0-9-]{0,62}`.
-    PersonName, "person name", check_label
+    PersonName,
+    "person name",
+    check_label
 );
 
 name_type!(
     /// The name of a controller, gateway or in-process broker. It has the grammar of a node name,
     /// but no names are reserved.
-    InstanceName, "instance name", check_label
+    InstanceName,
+    "instance name",
+    check_label
 );
 
 name_type!(
     /// The name of a resource that a module provides, with the grammar of a tool name.
-    ProvisionName, "provision name", check_word
+    ProvisionName,
+    "provision name",
+    check_word
 );
 
 name_type!(
     /// A role held by exactly one module instance, such as `mesh-broker`. It has the grammar of a
     /// node name, but no names are reserved.
-    SeatName, "seat name", check_label
+    SeatName,
+    "seat name",
+    check_label
 );
 
 name_type!(
     /// An implementation of the protocol, such as `mesh-py`: `[a-z0-9][a-z0-9-]{0,62}`.
-    SdkName, "SDK name", check_label
+    SdkName,
+    "SDK name",
+    check_label
 );
 
 name_type!(
     /// A tool of a module: `[A-Za-z0-9][A-Za-z0-9_-]{0,62}`, one subject token.
-    ToolName, "tool name", |text| {
+    ToolName,
+    "tool name",
+    |text| {
         check_word(text)?;
         check_not_reserved(text, RESERVED_TOOLS)
     }
@@ -162,24 +178,32 @@ name_type!(
 
 name_type!(
     /// A command from a node to the controller, with the grammar of a tool name.
-    CommandName, "command name", check_word
+    CommandName,
+    "command name",
+    check_word
 );
 
 name_type!(
     /// An event of a module: one or more tokens of the tool grammar joined by `.`, at most 200
     /// bytes.
-    EventName, "event name", check_words
+    EventName,
+    "event name",
+    check_words
 );
 
 name_type!(
     /// The ID of an enrolment token: one subject token with the grammar of a node name.
-    TokenId, "token id", check_label
+    TokenId,
+    "token id",
+    check_label
 );
 
 name_type!(
     /// A federation tenant: case-sensitive UTF-8 labels joined by `.`, without `/ * > # %`,
     /// whitespace or control characters. All of its topics must fit in 255 bytes (protocol §1, §8).
-    RealmName, "realm name", check_realm
+    RealmName,
+    "realm name",
+    check_realm
 );
 
 impl InstanceName {
@@ -202,13 +226,17 @@ name_type!(
     /// The name of a durable consumer: `<node>_<module>` or the assignment's `consumer` for a
     /// module's events, the node name for a node's declarations, or `controller` or `builder`. One
     /// subject token.
-    ConsumerName, "consumer name", |text| check_one_or_two_labels(text, '_')
+    ConsumerName,
+    "consumer name",
+    |text| check_one_or_two_labels(text, '_')
 );
 
 name_type!(
     /// A broker user, such as `mail.n1` or `controller-edge`: one or two labels, safe as a file
     /// name.
-    UserName, "user name", |text| check_one_or_two_labels(text, '.')
+    UserName,
+    "user name",
+    |text| check_one_or_two_labels(text, '.')
 );
 
 fn check_one_or_two_labels(text: &str, separator: char) -> Result<(), NameErrorKind> {

@@ -127,8 +127,7 @@ impl Http {
         roots: RootCertStore,
         limits: HttpLimits,
     ) -> Option<Self> {
-        #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crate::discovery::crypto_provider();
         let tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .ok()?

@@ -6,7 +6,7 @@ use mesh_core::guard::{Now, PrefixDeny};
 use mesh_core::store::{KeyValue, Precondition, StoreKey, WriteOutcome};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::edge::{Edge, EdgeConfig, EdgeRules};

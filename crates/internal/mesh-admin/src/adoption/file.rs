@@ -160,7 +160,7 @@ impl Revision {
     /// Returns the password of the revision's own user.
     #[must_use]
     pub fn password(&self) -> String {
-        format!("{:x}", Sha256::digest(&self.body))
+        hex::encode(Sha256::digest(&self.body))
     }
 
     /// Returns the 16 hexadecimal digits that end the name of the revision's account.
@@ -171,7 +171,7 @@ impl Revision {
 }
 
 fn id_of(password: &str) -> String {
-    format!("{:.16}", format!("{:x}", Sha256::digest(password)))
+    hex::encode(&Sha256::digest(password)[..8])
 }
 
 /// Omits the text, from which the password is derived.

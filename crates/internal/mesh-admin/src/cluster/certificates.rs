@@ -7,9 +7,9 @@
 use std::sync::Arc;
 
 use mesh_manifest::ClusterMember;
+use mesh_transport_util::tls::crypto_provider;
 use mesh_transport_util::tls::{Tls, Trust};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
@@ -116,7 +116,7 @@ pub(super) fn client_tls(dir: &BusDir) -> Tls {
 /// Returns the TLS settings of a member's admin endpoint.
 pub(super) fn server_config(dir: &BusDir) -> Result<ServerConfig, FileError> {
     let mut operator = RootCertStore::empty();
-    let provider = Arc::new(default_provider());
+    let provider = crypto_provider();
     operator.add(read_pem(dir, OPERATOR)?).map_err(|error| invalid(dir, error))?;
     let verifier = WebPkiClientVerifier::builder_with_provider(operator.into(), provider.clone());
     ServerConfig::builder_with_provider(provider)

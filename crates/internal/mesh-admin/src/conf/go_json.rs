@@ -5,16 +5,15 @@
 
 use std::io::{self, Write};
 
-use sha2::{Digest as _, Sha256};
-
 use super::{Map, Value};
 use crate::digest::Digest;
 
 pub(super) fn digest(root: &Map) -> Digest {
-    let mut hash = Sha256::new();
-    // Writing to a hasher cannot fail.
-    let _ = write_map(root, &mut hash).and_then(|()| hash.write_all(b"\n"));
-    Digest::from_hash(hash)
+    let mut json = Vec::new();
+    // Writing to a vector cannot fail.
+    let _ = write_map(root, &mut json);
+    json.push(b'\n');
+    Digest::compute(json)
 }
 
 fn write_value(value: &Value, out: &mut impl Write) -> io::Result<()> {

@@ -279,5 +279,5 @@ pub fn content_id(message: &Message, bytes: usize) -> String {
         hash.update("\n");
     }
     hash.update(message.payload());
-    hash.finalize().iter().take(bytes).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash.finalize()[..bytes])
 }

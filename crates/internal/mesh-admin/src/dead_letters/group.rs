@@ -48,7 +48,7 @@ impl Group {
             hash.update(part.unwrap_or_default());
             hash.update("\n");
         }
-        let id = hash.finalize().iter().take(6).map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(&hash.finalize()[..6]);
         Self { id, consumer, event, reason, error, count: 0, first: None, last: None }
     }
 }

@@ -1,5 +1,7 @@
 //! Encryption of credential documents with age (X25519).
 
+#![expect(deprecated, reason = "operators' keys and the stored documents use X25519")]
+
 use std::fmt;
 use std::io::{Read as _, Write as _};
 use std::str::FromStr;

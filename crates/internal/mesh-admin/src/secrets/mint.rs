@@ -11,8 +11,8 @@ use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, UserName};
 use mesh_manifest::Bus;
 use mesh_policy::compose::rabbit::PasswordHash;
-use rand::TryRngCore as _;
-use rand::rngs::OsRng;
+use rand::TryRng as _;
+use rand::rngs::SysRng;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use sha2::{Digest as _, Sha256};
@@ -209,6 +209,6 @@ pub(super) fn random_mesh_id() -> Result<InstanceName, CryptoError> {
 
 fn random<const N: usize>() -> Result<[u8; N], CryptoError> {
     let mut bytes = [0; N];
-    OsRng.try_fill_bytes(&mut bytes).map_err(|_| CryptoError::Rng)?;
+    SysRng.try_fill_bytes(&mut bytes).map_err(|_| CryptoError::Rng)?;
     Ok(bytes)
 }

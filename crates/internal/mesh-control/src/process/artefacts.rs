@@ -95,7 +95,7 @@ fn verify(path: &Path, expected: &str) -> Result<(), RuntimeError> {
     let mut hash = Sha256::new();
     file.set_modified(SystemTime::now())?;
     io::copy(&mut file, &mut hash)?;
-    match format!("{:x}", hash.finalize()) {
+    match hex::encode(hash.finalize()) {
         actual if actual == expected => Ok(()),
         actual => Err(format!("wrong digest: its SHA-256 is {actual}, expected {expected}").into()),
     }

@@ -17,7 +17,7 @@ const SCRIPT: &str = "#!/bin/sh\ntrap 'echo stop >> $MESH_STATE/log; exit' TERM
     sleep 3600 & echo start >> $MESH_STATE/log; wait";
 
 fn process(dir: &Path, url: &str, content: &str) -> Process {
-    let artefact = Artefact::new(url, format!("{:x}", Sha256::digest(content))).ok();
+    let artefact = Artefact::new(url, hex::encode(Sha256::digest(content))).ok();
     let run = Run { command: vec![Artefact::PLACEHOLDER.into()], artefact, ..Run::default() };
     Process {
         name: "mail".parse().unwrap(),

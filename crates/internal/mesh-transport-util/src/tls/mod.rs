@@ -14,6 +14,7 @@ use mesh_core::credential::{Fingerprints, Host, ServerTrust, redact_url};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::text::Printable;
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
@@ -22,6 +23,14 @@ use tokio_rustls::TlsConnector;
 pub use tokio_rustls::client::TlsStream;
 
 use self::verifier::PinnedVerifier;
+
+/// Returns the algorithms of ring. Pass them to rustls explicitly: the default provider is
+/// process-wide, and belongs to the application.
+#[must_use]
+#[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
 
 /// The TLS settings of an [`Endpoint`](crate::Endpoint). TLS 1.2 and 1.3 are supported.
 #[derive(Debug, Clone)]
@@ -91,8 +100,7 @@ impl Tls {
     /// # Errors
     /// `Invalid` if a file cannot be read or has no usable certificate or key.
     pub fn client_config(&self) -> Result<Arc<ClientConfig>, TransportError> {
-        #[allow(deprecated, reason = "newer rustls versions warn that ring is not post-quantum")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = crypto_provider();
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(invalid)?;

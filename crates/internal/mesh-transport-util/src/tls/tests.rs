@@ -6,7 +6,7 @@ use mesh_core::credential::{Fingerprint, Fingerprints};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd,
 };
-use rustls::crypto::ring::{default_provider, sign::any_supported_type};
+use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -61,7 +61,7 @@ fn server(
 ) -> Arc<ServerConfig> {
     let key = PrivatePkcs8KeyDer::from(key.serialize_der()).into();
     let presented = CertifiedKey::new(vec![certificate], any_supported_type(&key).unwrap());
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(super::crypto_provider())
         .with_protocol_versions(&[version])
         .unwrap()
         .with_no_client_auth()
@@ -220,7 +220,7 @@ fn rejects_malformed_certificate_even_if_pinned() {
 fn prefers_tls_1_3() {
     let identity = identity();
     let key = PrivatePkcs8KeyDer::from(identity.key.serialize_der()).into();
-    let server = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let server = ServerConfig::builder_with_provider(super::crypto_provider())
         .with_protocol_versions(&VERSIONS)
         .unwrap()
         .with_no_client_auth()

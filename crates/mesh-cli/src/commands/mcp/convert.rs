@@ -22,7 +22,7 @@ pub(super) fn mcp_name(name: &ToolRef) -> String {
     if module.len() + 1 + tool.len() <= MAX_NAME_LENGTH {
         return format!("{module}_{tool}");
     }
-    let hash = format!("{:x}", Sha256::digest(name.to_string()));
+    let hash = hex::encode(Sha256::digest(name.to_string()));
     format!("{module:.16}__{tool:.29}-{hash:.16}")
 }
 

@@ -173,6 +173,6 @@ async fn full_tier_npm_packages_run_the_typescript_guide() {
     write_files(guide, &user.path("project"));
 
     // `node_modules/.bin` is not in `PATH`.
-    assert_contains(&user.run("node --import tsx --test billing.test.mts"), "pass 2");
+    assert_contains(&user.run("node --test billing.test.mts"), "pass 2");
     run_and_deploy(&user, guide, install.lines().last().unwrap()).await;
 }

@@ -24,13 +24,15 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::*;
 
-const PYTHON_PACKAGES: &str = "django==5.2.20 fastapi==0.170.9 flask==3.1.3 gevent==26.9.0 \
+const PYTHON_PACKAGES: &str = "django==5.2.20 fastapi==0.170.12 flask==3.1.3 gevent==26.9.0 \
     gunicorn==27.0.1 httpx==0.29.0 opentelemetry-sdk==1.46.2 psycopg[binary]==3.3.11 pytest==9.2.0 \
-    pytest-asyncio==1.5.0 uvicorn==0.58.0 uvloop==0.24.0";
+    pytest-asyncio==1.5.0 uvicorn==0.59.0 uvloop==0.24.0";
+/// The OpenTelemetry SDK does not support version 1.10 of its API.
 const NODE_PACKAGES: &str = "@opentelemetry/api@1.9.1 @opentelemetry/sdk-trace-node@2.12.2 \
-    express@5.3.0 tsx@4.23.18 vitest@4.1.12";
+    express@5.3.0 vitest@5.1.2";
+/// ts-jest does not support TypeScript 7.
 const COMMONJS_PACKAGES: &str =
-    "@types/node@20.19.43 jest@30.5.2 ts-jest@29.4.16 typescript@5.9.3 webpack@5.114.5";
+    "@types/node@26.6.13 jest@30.5.2 ts-jest@29.4.16 typescript@6.0.3 webpack@5.114.6";
 const WEB_GUIDE: &str = include_str!("../../../../../docs/guides/web.md");
 
 /// A virtual environment with the SDK and the frameworks.
@@ -228,11 +230,11 @@ async fn full_tier_jest_and_webpack_load_the_client_without_opentelemetry() {
     let bus = &shop.bus;
     bus.install_package(COMMONJS_PACKAGES);
     let tests = bus.read("billing.test.mts").replace("node:test", "@jest/globals");
-    bus.write("billing.test.ts", &tests.replace("billing.mjs", "billing"));
+    bus.write("billing.test.ts", &tests.replace("billing.mts", "billing"));
     bus.write("billing.ts", &bus.read("billing.mts"));
     bus.write(
         "tsconfig.json",
-        r#"{"compilerOptions": {"strict": true, "esModuleInterop": true, "target": "es2022"}}"#,
+        r#"{"compilerOptions": {"strict": true, "esModuleInterop": true, "types": ["node"]}}"#,
     );
     let jest = "node_modules/jest/bin/jest.js --preset ts-jest --json billing.test.ts$";
     assert_contains(&run(&mut bus.command(&node(jest))), r#""numPassedTests":2"#);
@@ -251,7 +253,7 @@ async fn full_tier_jest_and_webpack_load_the_client_without_opentelemetry() {
 async fn full_tier_express_and_both_test_runners_run_the_guides() {
     let shop = Shop::new(Sdk::TypeScript).await;
     shop.bus.install_package(NODE_PACKAGES);
-    run(&mut shop.bus.command(&node("--import tsx --test billing.test.mts")));
+    run(&mut shop.bus.command(&node("--test billing.test.mts")));
     shop.bus.write(
         "billing.test.mts",
         &shop.bus.read("billing.test.mts").replace("node:test", "vitest"),
@@ -259,9 +261,9 @@ async fn full_tier_express_and_both_test_runners_run_the_guides() {
     let report = run(&mut shop.bus.command(&node("node_modules/vitest/vitest.mjs run --no-color")));
     assert_contains(&report, "2 passed");
 
-    let _stock = shop.bus.start_until_subscribed(&node("--import tsx stock.mts")).await;
+    let _stock = shop.bus.start_until_subscribed(&node("stock.mts")).await;
     shop.server.stop().await.unwrap();
-    let web = shop.spawn(&node("--import tsx shop_express.mts"));
+    let web = shop.spawn(&node("shop_express.mts"));
     shop.serve_without_broker(0..20).await;
     assert_eq!(shop.bus.mesh("tool call shop.price"), "250\n");
     assert_eq!(terminate(web).await, Some(0));

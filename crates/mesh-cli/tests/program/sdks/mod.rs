@@ -159,7 +159,7 @@ impl Bus {
     /// Installs the TypeScript SDK as its guide says, together with `others`.
     fn install_package(&self, others: &str) {
         run(npm("pack").arg(Sdk::TypeScript.source()).current_dir(&self.dir));
-        let mut install = npm("install --no-audit --prefix . ./meshbus-0.1.0.tgz zod@4.6.7");
+        let mut install = npm("install --no-audit --prefix . ./meshbus-0.1.0.tgz zod@4.7.3");
         run(install.args(others.split_whitespace()).current_dir(&self.dir));
     }
 
