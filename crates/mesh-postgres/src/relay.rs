@@ -31,7 +31,6 @@
 //! confirmed, so one that continues after losing the lock can only repeat events.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -126,11 +125,7 @@ async fn keep_serving(outbox: &Outbox, connector: &Connector, broker: &Broker) {
     }
 }
 
-async fn serve(
-    outbox: &Outbox,
-    connector: &Connector,
-    broker: &Broker,
-) -> sqlx::Result<Infallible> {
+async fn serve(outbox: &Outbox, connector: &Connector, broker: &Broker) -> sqlx::Result<!> {
     let mut relay = Relay {
         connection: connector.connect("mesh relay").await?,
         outbox,

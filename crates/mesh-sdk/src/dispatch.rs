@@ -26,7 +26,6 @@
 //! The process reports progress for every event that it holds. Retries on an ordered consumer stay
 //! in the process, because a successor starts only when it can hold every unsettled event.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,7 +200,7 @@ impl Dispatcher {
         let decision = tokio::select! {
             biased;
             decision = work => decision,
-            never = self.report_progress(&delivery) => match never {},
+            never = self.report_progress(&delivery) => never,
         };
         let outcome = if decision.is_ok() { Outcome::Finished } else { Outcome::Released };
         if let (Outcome::Released, Some(queued)) = (outcome, ordered) {
@@ -288,8 +287,8 @@ impl Dispatcher {
     /// An ordered module with a backlog holds its whole window, and so sends about 2,500 reports a
     /// second. One at a time, each would be a separate write on every member of a cluster, which slows
     /// the module further. Each report is therefore brought forward to share an instant with others.
-    async fn report_progress(&self, delivery: &Delivery) -> Infallible {
-        let Some(ack_wait) = delivery.info().ack_wait else { return pending().await };
+    async fn report_progress(&self, delivery: &Delivery) -> ! {
+        let Some(ack_wait) = delivery.info().ack_wait else { pending::<!>().await };
         let interval = (ack_wait / 3).max(MIN_PROGRESS_INTERVAL);
         let burst_spacing = interval / PROGRESS_BURSTS;
         loop {

@@ -1,4 +1,3 @@
-use std::convert::Infallible;
 use std::time::Duration;
 
 use mesh_core::event::{PatternError, TraceContextError};
@@ -289,15 +288,14 @@ impl RequestError {
     }
 }
 
-/// Implements `From<Infallible>`, so that `TryInto` parameters accept parsed values as well as
-/// strings.
-macro_rules! impl_from_infallible {
+/// Implements `From<!>`, so that `TryInto` parameters accept parsed values as well as strings.
+macro_rules! impl_from_never {
     ($($error:ty),*) => {
-        $(impl From<Infallible> for $error {
-            fn from(never: Infallible) -> Self {
-                match never {}
+        $(impl From<!> for $error {
+            fn from(never: !) -> Self {
+                never
             }
         })*
     };
 }
-impl_from_infallible!(PublishError, SubscribeError, HandleError, RequestError);
+impl_from_never!(PublishError, SubscribeError, HandleError, RequestError);

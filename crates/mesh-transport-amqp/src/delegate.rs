@@ -1,8 +1,8 @@
 //! Implements the ports' asynchronous methods without `#[async_trait]`, which would triple this
 //! crate's compile time.
 //!
-//! `#[async_trait]` gives each method lifetime bounds. Under such bounds, rustc (1.95) does not
-//! cache the proof that a type is `Send`, and repeats it for each of lapin's many nested types.
+//! `#[async_trait]` gives each method lifetime bounds. Under such bounds, rustc (measured with 1.95)
+//! does not cache the proof that a type is `Send`, and repeats it for each of lapin's nested types.
 
 /// Implements each listed method of an `#[async_trait]` trait by calling the inherent `async fn` of
 /// the same name. Each reference in a signature needs a lifetime of its own.

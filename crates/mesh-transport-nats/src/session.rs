@@ -32,7 +32,6 @@
 //! queued ── 1 s ──▶ barrier sent ── any time ──▶ barrier returned ── grace period ──▶ lost
 //! ```
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::{pending, poll_fn};
 use std::pin::pin;
@@ -356,7 +355,7 @@ impl Session {
         operation: Operation,
         key: Key,
         message: OutboundMessage,
-        resend: impl Future<Output = Infallible> + Send,
+        resend: impl Future<Output = !> + Send,
         deadline: Instant,
     ) -> Result<Message, TransportError> {
         let subject = message.subject.clone();
@@ -373,7 +372,7 @@ impl Session {
             tokio::select! {
                 biased;
                 outcome = outcome => outcome,
-                never = resend => match never {},
+                never = resend => never,
             }
         };
         let response = with_deadline(operation, &subject, deadline, sending).await?;

@@ -4,7 +4,6 @@
 //! command with an empty `MESH_STATE` directory and enough test threads for the [`schedule`]. With
 //! `--oldest`, the command uses the oldest supported RabbitMQ, and with `--oldest-nats`, the oldest
 //! supported nats-server.
-#![expect(clippy::print_stderr, reason = "a command-line program")]
 
 use std::env;
 use std::error::Error;

@@ -440,7 +440,6 @@ impl Rig {
 }
 
 impl Drop for Rig {
-    #[expect(clippy::print_stderr, reason = "part of the test's failure message")]
     fn drop(&mut self) {
         // Waiting closes the script's standard input.
         self.servers.values_mut().for_each(|server| drop(server.wait()));

@@ -360,7 +360,6 @@ fn select<T>(
 }
 
 /// Runs `install` on an empty `target/tools/<name>`, unless an earlier call completed.
-#[expect(clippy::print_stderr, reason = "a download can take a while")]
 fn install_once(
     name: &str,
     install: impl FnOnce(&Path) -> Result<(), ServerError>,

@@ -157,7 +157,6 @@ impl MeshFixture {
     }
 }
 
-#[expect(clippy::panic, reason = "a misspelt user name must fail the test")]
 fn find_user<'a>(layout: &'a Layout, name: &str) -> &'a User {
     let found = layout.user(name).or_else(|| match name {
         "controller-edge" => layout.user("controller"),

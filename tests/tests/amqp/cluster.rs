@@ -1,7 +1,5 @@
 //! Quorum queues without a leader, which RabbitMQ reports as empty and unused.
 
-use std::convert::Infallible;
-
 use futures_util::FutureExt as _;
 use mesh_core::port::{ConsumeOptions, ConsumerState, Deliveries, ErrorKind, TransportError};
 use mesh_core::topology::{ConsumerConfig, StreamName};
@@ -169,7 +167,7 @@ async fn full_tier_ordered_backlog_keeps_its_order_through_leader_changes() {
     let watched_faults = async {
         tokio::select! {
             () = faults.clone() => {}
-            never = watch => match never as Infallible {},
+            never = watch => never,
         }
     };
     tokio::join!(watched_faults, drain);

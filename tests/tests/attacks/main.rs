@@ -123,7 +123,6 @@ fn trial(
     })
 }
 
-#[expect(clippy::print_stderr, reason = "the test runner reports its own errors")]
 fn report_error(error: &dyn std::error::Error) -> ExitCode {
     eprintln!("{error}");
     ExitCode::FAILURE

@@ -236,7 +236,6 @@ async fn refused_event_is_kept_and_blocks_only_its_key() {
 }
 
 /// Puts `size` rows behind denied events, spread over `keys` keys.
-#[expect(clippy::print_stderr, reason = "reports measurements")]
 async fn denied_backlog(size: i32, keys: i32) {
     let fixture = Fixture::start().await;
     fixture.permit(&STOCK.replace(", 'noted'", ""));

@@ -327,7 +327,6 @@ async fn full_tier_lost_quorum_fails_publishes_and_keeps_subscriptions() {
 
 /// Runs a replica of each module on each member, while the stream's leader is frozen or loses all its
 /// traffic. Each replica of `mail` publishes the events of one ordering key.
-#[expect(clippy::print_stdout, reason = "the pauses are measured, not asserted")]
 async fn silent_leader_loses_and_reorders_nothing(is_frozen: bool) {
     const COUNT: usize = 1000;
     let fixture = Fixture::with_audit(&format!("{AUDIT}delivery.ordered = true")).await;

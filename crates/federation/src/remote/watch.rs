@@ -9,7 +9,6 @@
 //! Stopping the watch or closing the local bus ends it from any state. Whenever events may have been
 //! lost, a gap is recorded, and [`Watch::next`] returns all gaps before it reports the end.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -344,7 +343,7 @@ impl LeaseTask {
         let gaps = self.gaps.clone();
         tokio::select! {
             biased;
-            never = report_disconnects(backbone, gaps) => match never {},
+            never = report_disconnects(backbone, gaps) => never,
             _ = stopped => {}
             Err(end) = self.maintain() => return end,
         }
@@ -383,7 +382,7 @@ impl LeaseTask {
         }
     }
 
-    async fn maintain(&mut self) -> Result<Infallible, WatchEnd> {
+    async fn maintain(&mut self) -> Result<!, WatchEnd> {
         loop {
             let lost_at = self.refresh_until_lost().await?;
             self.lease = None;
@@ -530,10 +529,7 @@ impl LeaseTask {
 
 /// Reports a gap whenever the backbone disconnects or reconnects, because the sending realm cannot
 /// detect events that are lost in this way.
-async fn report_disconnects(
-    mut backbone: ConnectionStates,
-    gaps: watch::Sender<Gaps>,
-) -> Infallible {
+async fn report_disconnects(mut backbone: ConnectionStates, gaps: watch::Sender<Gaps>) -> ! {
     while let Some(state) = backbone.next().await {
         if matches!(state, ConnectionState::Disconnected(_) | ConnectionState::Connected) {
             Gaps::record(&gaps, 0);

@@ -3,7 +3,6 @@
 //! Both brokers confirm an event that has no consumer, and a broker can come back without its storage.
 //! So the consumers are checked again after each reconnect, before anything more is acknowledged.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -71,7 +70,7 @@ impl Emitter {
 
     /// Withdraws the latest check when an operator has removed a consumer. On AMQP that looks like a
     /// stopped module, which must not hold up the route's other events.
-    pub(crate) async fn watch_consumers(&self) -> Infallible {
+    pub(crate) async fn watch_consumers(&self) -> ! {
         let can_list = self.mesh.connections.controller.as_ref().is_some_and(standalone::is_nats);
         loop {
             sleep(LIST_INTERVAL).await;

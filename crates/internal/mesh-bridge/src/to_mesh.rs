@@ -15,7 +15,6 @@
 //! message. So a route never rejects a message, and keeps trying to store one even if it can no longer
 //! acknowledge it. An outage of any length then costs one delivery.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::{Arc, Once};
@@ -186,8 +185,8 @@ impl Source {
         let wait = tokio::select! {
             () = &mut forwarding => Some(self.status.wait_for(&Obstacle::Cancelled)),
             obstacle = self.watch_queue(channel) => Some(self.status.wait_for(&obstacle)),
-            never = self.watch_mesh() => match never {},
-            never = self.emitter.watch_consumers() => match never {},
+            never = self.watch_mesh() => never,
+            never = self.emitter.watch_consumers() => never,
             _ = stop.changed() => None,
         };
         if !forwarding.is_terminated() {
@@ -257,7 +256,7 @@ impl Source {
     }
 
     /// Keeps the status true while no message arrives.
-    async fn watch_mesh(&self) -> Infallible {
+    async fn watch_mesh(&self) -> ! {
         loop {
             sleep(CHECK_INTERVAL).await;
             self.status.retry(|| self.emitter.check_if_changed()).await;

@@ -21,7 +21,6 @@
 //! has also run for longer than an event handler may, the module is *hung*, and not live.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -169,7 +168,7 @@ impl RemoteHandlers {
         let result = tokio::select! {
             biased;
             result = self.run(Run { id, method: "call", name: tool, timeout: None }, &params) => result,
-            never = cancel_when_expired => match never {},
+            never = cancel_when_expired => never,
         };
         match result {
             // This reply can overtake the caller's own timer, and is not the handler's fault.
@@ -188,7 +187,7 @@ impl RemoteHandlers {
 
     /// Counts a call that has been cancelled after `elapsed` as overdue and then as hung, until the
     /// future is dropped.
-    async fn watch_expired(&self, tool: &str, elapsed: Duration) -> Infallible {
+    async fn watch_expired(&self, tool: &str, elapsed: Duration) -> ! {
         sleep(self.grace).await;
         if self.overdue_calls() == 0 {
             tracing::warn!(

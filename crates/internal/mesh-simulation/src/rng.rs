@@ -1,19 +1,19 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use rand::rngs::StdRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use siphasher::sip::SipHasher13;
 
 /// A seeded random number generator.
 #[derive(Debug, Clone)]
-pub struct Rng(StdRng);
+pub struct Rng(Xoshiro256PlusPlus);
 
 impl Rng {
     /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(StdRng::seed_from_u64(seed))
+        Self(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
 
     /// Creates the generator of a named component. Its sequence is independent of other components.

@@ -1,6 +1,5 @@
 //! `mesh demo`: moves a running mesh between two in-memory brokers and counts its events.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::net::Ipv4Addr;
 use std::thread;
@@ -98,11 +97,7 @@ fn run_on_screen(screen: &Screen) -> Result<Report, DemoError> {
 }
 
 /// Keeps the screen up to date, and slows the simulated time down to real time.
-async fn film(
-    rehearsal: &Rehearsal,
-    clock: &ManualClock,
-    screen: &Screen,
-) -> Result<Infallible, DemoError> {
+async fn film(rehearsal: &Rehearsal, clock: &ManualClock, screen: &Screen) -> Result<!, DemoError> {
     let orchestrator = rehearsal.cutover();
     let mesh = rehearsal.source().mesh();
     let topology = mesh.topology()?;

@@ -104,7 +104,7 @@ async fn serve_metrics(source: &Source, args: &ServiceArgs) -> Result<Exit, Fail
         }
     };
     tokio::select! {
-        never = export => match never {},
+        never = export => never,
         exit = signals.any() => Ok(exit),
     }
 }

@@ -290,7 +290,7 @@ mod tests {
             ("\u{feff}a = 1", 3..4),
             ("é", 1..1),
         ] {
-            let output = render_plain(text, span.clone());
+            let output = render_plain(text, span);
             assert!(
                 output.starts_with("error[code]: message\\u{1b}[2J\n --> f\\u{1b}[1m\\n.toml:"),
                 "{output}"

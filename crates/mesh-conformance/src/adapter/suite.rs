@@ -82,7 +82,6 @@ fn select(harness: &dyn Harness, case: &Case) -> Result<(CaseFn, Outcome), Outco
 
 /// The `main` function of a test binary with `harness = false`. It runs the [`trials`] with the
 /// arguments of `cargo test`.
-#[must_use]
 pub fn main(harnesses: Vec<(&'static str, Arc<dyn Harness>)>) -> ExitCode {
     libtest_mimic::run(&Arguments::from_args(), trials(harnesses)).exit_code()
 }

@@ -8,7 +8,6 @@
 pub(crate) mod target;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -267,7 +266,7 @@ impl Cutover {
         let deadline = Deadline::start(&self.project.clone().with_timeout(HOSTS_TIMEOUT));
         let result = tokio::select! {
             // This fails at once if a controller is running.
-            Ok(never) = Box::pin(self.project.run_controller(|_| {})) => match never {},
+            Ok(never) = Box::pin(self.project.run_controller(|_| {})) => never,
             result = deadline.limit(Step::InformHosts, wait) => result,
         };
         if result.is_err() {
@@ -290,7 +289,7 @@ impl Cutover {
 
     /// Moves the traffic for each rollback that could not do so itself. Otherwise, ordered modules
     /// would wait after its crash, and publishers would return to a `target` that had been down.
-    pub(crate) async fn resume_rollbacks(self, target: &Connection) -> Infallible {
+    pub(crate) async fn resume_rollbacks(self, target: &Connection) -> ! {
         let dir = self.project.cutover_dir();
         loop {
             sleep(RESUME_INTERVAL).await;

@@ -1,6 +1,5 @@
 //! Runs a node's host and builder. They need only the host's directory, not the mesh files.
 
-use std::convert::Infallible;
 use std::future;
 use std::path::Path;
 use std::sync::Arc;
@@ -107,7 +106,7 @@ pub async fn run(
     let until_shutdown = async {
         tokio::select! {
             () = shutdown => set_ready(false),
-            never = run_builder(builder, &builder_credential) => match never {},
+            never = run_builder(builder, &builder_credential) => never,
             () = track_readiness => {}
         }
     };
@@ -116,8 +115,8 @@ pub async fn run(
 }
 
 /// Runs the builder whenever the declaration includes its credential.
-async fn run_builder(builder: Option<Builder>, credential: &Path) -> Infallible {
-    let Some(builder) = builder else { return future::pending().await };
+async fn run_builder(builder: Option<Builder>, credential: &Path) -> ! {
+    let Some(builder) = builder else { future::pending::<!>().await };
     loop {
         let build = async { Ok(builder.run(&mesh_sdk::connect(credential).await?).await?) };
         if credential.exists()

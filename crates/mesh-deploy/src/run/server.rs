@@ -1,6 +1,5 @@
 //! Running a nats-server from a bus directory, without the mesh files.
 
-use std::convert::Infallible;
 use std::future;
 use std::path::Path;
 use std::time::Duration;
@@ -45,9 +44,9 @@ pub fn settings(dir: BusDir, program: Option<&Path>) -> Result<Settings> {
 /// dead letters do not depend on the controller's machine. For a single server, it does nothing.
 ///
 /// It follows the credential and the topology that the member receives. Errors are logged and retried.
-pub async fn maintain(dir: &BusDir) -> Infallible {
+pub async fn maintain(dir: &BusDir) -> ! {
     if !matches!(cluster::read_member(dir), Ok(Some(_))) {
-        return future::pending().await;
+        future::pending::<!>().await;
     }
     let mut last_error = None;
     loop {

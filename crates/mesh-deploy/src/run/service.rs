@@ -1,6 +1,5 @@
 //! Keeps the controller or the local host running, as a task or as a child process.
 
-use std::convert::Infallible;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -90,7 +89,7 @@ impl Supervised {
     }
 
     /// Runs the service, and restarts it with backoff whenever it exits.
-    pub(super) async fn supervise(&self) -> Infallible {
+    pub(super) async fn supervise(&self) -> ! {
         let mut attempt = 0;
         loop {
             let started = Instant::now();

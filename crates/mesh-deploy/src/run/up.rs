@@ -3,7 +3,6 @@
 //! They start in that order and stop in the opposite one, because the host's last report needs the
 //! other two. The controller and the host are restarted when they fail. The server never is.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -213,7 +212,7 @@ impl Up {
                 Err(error) = Box::pin(self.serve(&deployment, stores, &to_server)) => Err(error),
                 () = self.until_stop(&mut commands, &to_server) => Ok(()),
                 () = server_exit => Ok(()),
-                never = Box::pin(self.serve_target(&deployment, target_started)) => match never {},
+                never = Box::pin(self.serve_target(&deployment, target_started)) => never,
             };
             self.stop_services(&mut commands).await;
             let _ = to_server.send(Command::Stop).await;
@@ -242,7 +241,7 @@ impl Up {
         &self,
         first: &Deployment,
         started: oneshot::Sender<Supervisor<'static>>,
-    ) -> Infallible {
+    ) -> ! {
         let mut started = Some(started);
         if first.brokers.nats().is_none() {
             while let Err(error) = self.start_target(&mut started).await {
@@ -344,7 +343,7 @@ impl Up {
         deployment: &Deployment,
         stores: Stores,
         server: &mpsc::Sender<Command>,
-    ) -> Result<Infallible> {
+    ) -> Result<!> {
         self.create_streams(deployment, stores).await?;
         let status = self.start_controller().await?;
         let node = self.join_locally(deployment, &status).await.unwrap_or_else(|error| {
@@ -355,11 +354,11 @@ impl Up {
         let _ = self.announce.send(Some(Ok(describe(deployment, node.clone())?)));
         let control = async {
             tokio::select! {
-                never = self.controller.supervise() => match never {},
+                never = self.controller.supervise() => never,
                 () = growth::until_applied(&self.project) => {}
             }
             Box::pin(self.move_to_cluster(server, node)).await?;
-            Ok::<_, Error>(self.controller.supervise().await)
+            self.controller.supervise().await
         };
         tokio::select! {
             result = control => result,

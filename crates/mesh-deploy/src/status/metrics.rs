@@ -8,7 +8,6 @@
 //! would resolve their alerts, and restart the time that each must be pending.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(180);
 
 impl Project {
     /// Runs [`export_status`] with the [live status](Self::live_status) and the cutover's phase.
-    pub async fn export_status(&self, publish: impl Fn(String) + Send) -> Infallible {
+    pub async fn export_status(&self, publish: impl Fn(String) + Send) -> ! {
         // A failed inspection would repeat its notes every time.
         let project = self.clone().with_observer(drop);
         let phase = || project.cutover_phase().ok();
@@ -48,7 +47,7 @@ pub async fn export_status<E: Display, F: Future<Output = Result<Status, E>>>(
     inspect: impl Fn() -> F,
     cutover_phase: impl Fn() -> Option<Phase>,
     publish: impl Fn(String),
-) -> Infallible {
+) -> ! {
     let mut last_error = None;
     let mut recent = VecDeque::new();
     loop {
@@ -218,7 +217,7 @@ mod tests {
         let export = export_status(inspect, || Some(Phase::RollingBack), |it| _ = sender.send(it));
         let mut texts = Vec::new();
         tokio::select! {
-            never = export => match never {},
+            never = export => never,
             () = async { while texts.len() < 5 { texts.extend(receiver.recv().await); } } => {}
         }
         let warning = r#"mesh_status_warnings{kind="disk",severity="warning",object="mesh"} 1"#;

@@ -11,7 +11,6 @@
 //!
 //! An invalid file changes nothing. The error appears in the log and in the process's health.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -188,7 +187,7 @@ impl Watcher {
             });
             tokio::select! {
                 nats = mesh_transport_nats::connect(provider, Default::default()) => self.cutover.arm(nats?)?,
-                never = self.follow_phase() => match never {},
+                never = self.follow_phase() => never,
             }
         }
         // Closing a connection takes seconds, during which the files may change again.
@@ -204,7 +203,7 @@ impl Watcher {
     }
 
     /// Applies the operator's decisions while an attempt to connect waits for a silent server.
-    async fn follow_phase(&self) -> Infallible {
+    async fn follow_phase(&self) -> ! {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Ok((_, phase)) = self.files.read() {

@@ -7,7 +7,6 @@
 //!
 //! An ordered module's events also pass through a [`Gate`].
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -34,7 +33,7 @@ pub(super) struct Events {
     pub(super) consumer: ConsumerRef,
     /// `None` unless the consumer is ordered.
     pub(super) gate: Option<Arc<Gate>>,
-    _gate_task: JoinSet<Infallible>,
+    _gate_task: JoinSet<!>,
     /// The latest unexpected failure of the source.
     error: Mutex<Option<TransportError>>,
 }

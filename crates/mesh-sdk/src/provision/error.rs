@@ -1,4 +1,3 @@
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 
@@ -117,8 +116,8 @@ pub enum ReadProvisionError {
     },
 }
 
-impl From<Infallible> for ReadProvisionError {
-    fn from(never: Infallible) -> Self {
-        match never {}
+impl From<!> for ReadProvisionError {
+    fn from(never: !) -> Self {
+        never
     }
 }

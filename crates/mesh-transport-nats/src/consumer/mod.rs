@@ -21,7 +21,6 @@ mod requests;
 mod task;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -422,7 +421,7 @@ impl Consumer {
 
     /// Moves the subscription's messages into the buffer. If the session has ended, the background
     /// task replaces the subscription.
-    fn poll_receive(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<Infallible> {
+    fn poll_receive(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<!> {
         let state = &mut *self.state.lock();
         let mut has_received = false;
         while let Some(subscriber) = &mut state.subscriber

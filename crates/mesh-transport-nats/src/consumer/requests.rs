@@ -1,6 +1,5 @@
 //! The pull and info requests of an event consumer. [`pull`](super::pull) makes the decisions.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,7 +169,7 @@ impl Consumer {
     }
 
     /// Keeps the settings current, and counts the unacknowledged events during a takeover.
-    pub(super) async fn watch_info(self: &Arc<Self>) -> Infallible {
+    pub(super) async fn watch_info(self: &Arc<Self>) -> ! {
         let mut fresh_until = deadline(IDLE_INFO_INTERVAL);
         loop {
             let is_collecting = {
@@ -239,7 +238,7 @@ impl Consumer {
     }
 
     /// Sends each pull when it is due, and stands by if the pin may have expired.
-    pub(super) async fn send_pulls(self: &Arc<Self>) -> Infallible {
+    pub(super) async fn send_pulls(self: &Arc<Self>) -> ! {
         let mut was_too_slow = false;
         loop {
             let now = Instant::now();

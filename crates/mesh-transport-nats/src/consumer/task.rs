@@ -62,9 +62,9 @@ impl Task {
         self.error = tokio::select! {
             biased;
             result = self.maintain(stream_dropped) => result.err(),
-            never = consumer.send_pulls(), if is_pulled => match never {},
-            never = poll_fn(|context| consumer.poll_receive(context)) => match never {},
-            never = consumer.watch_info(), if is_pulled => match never {},
+            never = consumer.send_pulls(), if is_pulled => never,
+            never = poll_fn(|context| consumer.poll_receive(context)) => never,
+            never = consumer.watch_info(), if is_pulled => never,
         };
     }
 

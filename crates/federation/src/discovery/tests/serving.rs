@@ -10,7 +10,7 @@ use super::*;
 async fn connect(fixture: &Fixture, server: &HttpsServer) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(fixture.authority.der().clone()).unwrap();
-    let provider = crate::discovery::crypto_provider();
+    let provider = crypto_provider();
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()

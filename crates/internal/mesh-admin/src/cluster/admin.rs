@@ -8,7 +8,6 @@
 //! | `GET /monitor/…` | Relays the request to the monitoring port. |
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -131,7 +130,7 @@ impl Handler {
             });
             let mut response = Response::new(Full::new(body));
             *response.status_mut() = status;
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         });
         let connection =
             http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service);

@@ -4,11 +4,8 @@
 //! endpoint. The operator's certificate is self-signed, and is the only trust anchor of the admin
 //! endpoints. So a member cannot reconfigure another, and the operator's key opens no route.
 
-use std::sync::Arc;
-
 use mesh_manifest::ClusterMember;
-use mesh_transport_util::tls::crypto_provider;
-use mesh_transport_util::tls::{Tls, Trust};
+use mesh_transport_util::tls::{Tls, Trust, crypto_provider};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;

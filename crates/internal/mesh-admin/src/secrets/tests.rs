@@ -540,6 +540,7 @@ proptest! {
 }
 
 #[test]
+#[expect(deprecated, reason = "stored secrets use X25519 keys")]
 fn low_order_recipient_is_rejected() {
     for text in [
         "age1qqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqqq5cu47z",

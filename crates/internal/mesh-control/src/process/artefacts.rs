@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use digest_io::IoWrapper;
 use mesh_core::credential::Fingerprint;
 use mesh_manifest::Artefact;
 use mesh_transport_util::tls::{Tls, Trust};
@@ -92,10 +93,10 @@ fn describe(error: reqwest::Error) -> String {
 /// Checks the digest, and records the use in the modification time.
 fn verify(path: &Path, expected: &str) -> Result<(), RuntimeError> {
     let mut file = File::open(path)?;
-    let mut hash = Sha256::new();
+    let mut hash = IoWrapper(Sha256::new());
     file.set_modified(SystemTime::now())?;
     io::copy(&mut file, &mut hash)?;
-    match hex::encode(hash.finalize()) {
+    match hex::encode(hash.0.finalize()) {
         actual if actual == expected => Ok(()),
         actual => Err(format!("wrong digest: its SHA-256 is {actual}, expected {expected}").into()),
     }

@@ -100,7 +100,7 @@ impl Module {
     pub(crate) fn supervise(self: &Arc<Self>) -> JoinHandle<()> {
         let module = Arc::clone(self);
         tokio::spawn(async move {
-            for generation in 0_u64.. {
+            for generation in 0..u64::MAX {
                 let delay = match module.run_until_crash(generation).await {
                     Ok(()) => module.world.settings.restart_delay,
                     Err(error) => {

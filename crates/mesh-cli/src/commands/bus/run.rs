@@ -96,7 +96,7 @@ pub(super) async fn run(args: &Run, shell: &mut Shell) -> Result<Exit, Failure> 
     let (commands, receiver) = mpsc::channel(8);
     let shutdown = tokio::select! {
         shutdown = signals.forward(&commands, supervisor.run(receiver)) => shutdown,
-        never = Box::pin(mesh_deploy::server::maintain(&dir)) => match never {},
+        never = Box::pin(mesh_deploy::server::maintain(&dir)) => never,
     };
     let Shutdown { status, requested, killed, .. } = shutdown;
     shell.print(&Output::Exited { status: status.to_string(), requested, killed })?;

@@ -46,7 +46,7 @@ pub(crate) fn run(args: &McpArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let result = runtime.block_on(async {
         tokio::select! {
             result = serve(Arc::clone(&tools)) => result,
-            never = tools.poll() => match never {},
+            never = tools.poll() => never,
         }
     });
     // Dropping the runtime would wait for a pending read from stdin.

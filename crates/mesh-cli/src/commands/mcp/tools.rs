@@ -1,6 +1,5 @@
 //! The connection to the mesh, and the last known list of tools.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -53,7 +52,7 @@ impl MeshTools {
     }
 
     /// Requests the list periodically, to detect changes.
-    pub(super) async fn poll(&self) -> Infallible {
+    pub(super) async fn poll(&self) -> ! {
         let mut was_failing = false;
         loop {
             let error = self.list().await.err();

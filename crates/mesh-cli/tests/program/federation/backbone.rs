@@ -131,7 +131,7 @@ async fn run_traffic(admin: AdminClient, peer: ComponentHost, traffic: watch::Se
         sleep(INTERVAL).await;
     };
     let emit = async {
-        for number in 1.. {
+        for number in 1..u64::MAX {
             traffic.send_modify(|traffic| {
                 traffic.emitted = number;
                 traffic.outstanding.insert(number);

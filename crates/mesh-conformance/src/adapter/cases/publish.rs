@@ -201,7 +201,7 @@ async fn publish_requiring_receiver_correlates_results(context: &Context<'_>) ->
     }
     let mut received = BTreeSet::new();
     while received.len() < PER_SUBJECT {
-        received.insert(payload_text(&fixture.receive(&mut subscription).await?).to_owned());
+        received.insert(payload_text(&fixture.receive(&mut subscription).await?));
     }
     let expected: BTreeSet<_> = (0..PER_SUBJECT).map(|number| (2 * number).to_string()).collect();
     ensure_eq!(received, expected, "the received messages");

@@ -908,7 +908,7 @@ impl DurableSession {
         if let (Some(AckKind::Nak { delay: delay @ Some(_) }), None) = (&mut ack_kind, &self.model)
         {
             // After the last delivery, the broker may dead-letter before or after the delay.
-            *delay = Some(NAK_DELAY).filter(|_| !consumer.held[&sequence].0.is_last_delivery());
+            *delay = (!consumer.held[&sequence].0.is_last_delivery()).then_some(NAK_DELAY);
             consumer.delayed.extend(delay.map(|_| (sequence, (now, None))));
         }
         let effect = ack_kind.clone().unwrap_or(AckKind::Nak { delay: None });

@@ -165,7 +165,7 @@ impl State {
         let info = DeliveryInfo {
             delivery_count: if fixed_count { 1 } else { unacked.deliveries },
             max_deliveries: reader.config.max_deliver,
-            ack_wait: Some(reader.config.ack_wait).filter(|_| !omits_ack_wait && self.has_ack_wait),
+            ack_wait: (!omits_ack_wait && self.has_ack_wait).then_some(reader.config.ack_wait),
             sequence: Some(sequence),
             ordered: reader.config.ordered,
         };

@@ -1,6 +1,5 @@
 //! The controller's admin socket. Each connection carries one request and one reply, as JSON lines.
 
-use std::convert::Infallible;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -217,7 +216,7 @@ pub(super) fn bind(dir: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-pub(super) async fn serve(listener: UnixListener, controller: Arc<Controller>) -> Infallible {
+pub(super) async fn serve(listener: UnixListener, controller: Arc<Controller>) -> ! {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

@@ -3,7 +3,6 @@
 pub(crate) mod admin;
 mod desired;
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,10 +38,7 @@ impl Project {
     /// Fails if the mesh has never been applied, another controller is running, a login is refused,
     /// or another copy of `.mesh` has changed the bus.
     /// On a cluster, it also fails as soon as a restored backup has superseded this controller.
-    pub async fn run_controller(
-        &self,
-        set_ready: impl Fn(bool) + Send + Sync,
-    ) -> Result<Infallible> {
+    pub async fn run_controller(&self, set_ready: impl Fn(bool) + Send + Sync) -> Result<!> {
         let mut deployment = self.applied_deployment()?;
         let _lock = lock_process(&self.controller_dir(), "a controller")?;
         // An outdated controller would send the nodes old credentials and releases.
@@ -75,7 +71,7 @@ impl Project {
     }
 }
 
-async fn control_on_amqp(deployment: &Deployment, set_ready: impl Fn(bool)) -> Result<Infallible> {
+async fn control_on_amqp(deployment: &Deployment, set_ready: impl Fn(bool)) -> Result<!> {
     let amqp = link(deployment, BrokerKind::Amqp).await?;
     let connection = amqp.streams.clone();
     tokio::select! {
@@ -151,7 +147,7 @@ async fn source(deployment: &Deployment) -> Result<Option<Link>> {
     Ok(Some(Link { requests: streams.clone(), streams }))
 }
 
-async fn control(project: &Project, target: Link, source: Option<Link>) -> Result<Infallible> {
+async fn control(project: &Project, target: Link, source: Option<Link>) -> Result<!> {
     let dir = project.controller_dir();
     let failed = |error: &(dyn std::error::Error + 'static)| {
         let hint = "check the permissions and the free disk space, or restore a backup";
@@ -180,7 +176,7 @@ async fn maintain(
     deployment: &Deployment,
     controller: Connection,
     set_ready: impl Fn(bool) + Sync,
-) -> Result<Infallible> {
+) -> Result<!> {
     let project = &deployment.project;
     let mut files = Arc::clone(&deployment.files);
     let maintenance = Maintenance::new(controller, files.composition().topology().clone())

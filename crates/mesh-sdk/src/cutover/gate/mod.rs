@@ -9,7 +9,6 @@ mod machine;
 mod tests;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -101,7 +100,7 @@ impl Gate {
         Arc::new(Self { shared, consumer, state: Mutex::new(state), changed: Notify::new() })
     }
 
-    pub(super) async fn run(self: Arc<Self>) -> Infallible {
+    pub(super) async fn run(self: Arc<Self>) -> ! {
         join(self.run_checks(), self.tick()).await.0
     }
 
@@ -223,7 +222,7 @@ impl Gate {
     }
 
     /// Runs the checks that the machine asks for, one at a time.
-    async fn run_checks(&self) -> Infallible {
+    async fn run_checks(&self) -> ! {
         let clock = self.shared.clock();
         let mut waited = Duration::ZERO;
         loop {
@@ -274,7 +273,7 @@ impl Gate {
 
     /// Applies the facts that change with time, reports progress for the held events, and logs
     /// when a wait for a silent broker begins and ends.
-    async fn tick(&self) -> Infallible {
+    async fn tick(&self) -> ! {
         let mut was_waiting = false;
         loop {
             let changed = self.shared.changed.notified();

@@ -173,7 +173,7 @@ impl fmt::Debug for FakeNats {
 
 async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     let mut sessions = JoinSet::new();
-    for id in 1.. {
+    for id in 1..u64::MAX {
         let stream = loop {
             match listener.accept().await {
                 Ok((stream, _)) => break stream,
