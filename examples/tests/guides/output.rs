@@ -28,8 +28,9 @@ fn file_stems(directory: &str) -> BTreeSet<String> {
 
 /// Returns the binary that `cargo test` built for an example.
 fn binary(name: &str) -> PathBuf {
-    let test = env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).unwrap();
+    let test = env::current_exe().unwrap().canonicalize().unwrap();
+    let build = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().canonicalize().unwrap();
+    let profile = test.ancestors().find(|path| path.parent() == Some(&build)).unwrap();
     // With a separate build directory, Cargo links the examples into the target directory.
     let target = env::var_os("CARGO_TARGET_DIR")
         .map(|target| Path::new(&target).join(profile.file_name().unwrap()));

@@ -33,7 +33,7 @@ test("a wrong payload is undecodable or a refused call", async (t) => {
 });
 
 test("a bigint arrives as an integer although the program gives it a toJSON", async (t) => {
-  Object.assign(BigInt.prototype, { toJSON: BigInt.prototype.toString });
+  Object.assign(BigInt.prototype, { toJSON: () => "a string" });
   t.after(() => Reflect.deleteProperty(BigInt.prototype, "toJSON"));
   const mesh = await TestMesh.start(new Service("stock").serve("echo", (input) => input));
   t.after(() => mesh.close());
