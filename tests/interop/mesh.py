@@ -105,7 +105,7 @@ class Broker:
         self.node, self.module = credential["node"], credential["module"]
         self.consumer = credential.get("consumer", f"{self.node}_{self.module}")
 
-        # nats-py calls this just before every login, even if the server did not offer TLS.
+        # nats-py calls this just before every login.
         def password():
             self.check_pin([pins] if isinstance(pins, str) else pins)
             return unquote(url.password)
@@ -138,8 +138,6 @@ class Broker:
 
     def check_pin(self, pins):
         certificate, self.certificate = self.certificate, None
-        if certificate is None:
-            raise ssl.SSLError("the server does not use TLS")
         actual = hashlib.sha256(certificate).hexdigest()
         if actual not in (pin.lower().removeprefix("sha256:").replace(":", "") for pin in pins):
             raise ssl.SSLError(f"the server's fingerprint {actual} is not in the credential")

@@ -26,7 +26,7 @@ def fault(name, case, detail, *edits, broker="nats"):
 
 IDENTITY = 'credential["node"], credential["module"]'
 CHECK_PIN = "self.check_pin([pins] if isinstance(pins, str) else pins)"
-NO_TLS = 'raise ssl.SSLError("the server does not use TLS")'
+SCHEME, TLS = '"tls://" + url', "tls=self.tls_context()"
 CONNECTED = "self.started = True"
 
 fault("logs-password", "connection/connects-with-credential", "logged its password",
@@ -44,9 +44,10 @@ fault("checks-pin-after-login", "connection/checks-fingerprint-before-login", "s
       (CHECK_PIN, "pass"), (CONNECTED, f"{CHECK_PIN}; {CONNECTED}"))
 fault("checks-pin-once", "connection/checks-fingerprint-on-reconnection", "step 2: the driver sent its password",
       (CHECK_PIN, f"self.started or {CHECK_PIN}"))
-fault("falls-back-to-plain-text", "connection/refuses-server-without-tls", "sent its password",
-      (NO_TLS, "return"))
+fault("allows-plain-text", "connection/refuses-server-without-tls", "sent its password",
+      (SCHEME, '"nats://" + url'), (TLS, "tls=None"), (CHECK_PIN, "pass"))
 fault("takes-tls-from-url", "connection/requires-tls-for-every-url", "sent its password",
+      (SCHEME, 'url.scheme + "://" + url'), (TLS, TLS + ' if url.scheme == "tls" else None'),
       (CHECK_PIN, f'url.scheme == "nats" or {CHECK_PIN}'))
 fault("connects-unpinned", "connection/refuses-missing-fingerprint", "step 2: wrong line",
       ('credential["fingerprint"]', 'credential.get("fingerprint")'), (CHECK_PIN, f"pins and {CHECK_PIN}"))

@@ -119,6 +119,8 @@ def remote():
             channel.basic_publish("", queue, "", mandatory=True)
         except pika.exceptions.UnroutableError:
             return False
+        except pika.exceptions.NackError:
+            pass  # The queue is being deleted.
         return True
 
     def declare(queue, arguments, exchange=None, key=None):
