@@ -139,8 +139,8 @@ fn run_with(defect: Defect) -> Report {
         };
         HandlerActions { handler_time: Duration::from_millis(300), ..HandlerActions::new(outcome) }
     });
-    // A crash would requeue the withheld delivery, and can leave too few replies to alter one.
-    if !matches!(defect, Defect::WithheldAck | Defect::WrongReply) {
+    // Crashes can hide the other defects: they requeue deliveries, and leave requests unanswered.
+    if matches!(defect, Defect::None | Defect::NoopStore) {
         simulation.set_behaviour(&"mail".parse().unwrap(), crashing).unwrap();
     }
     simulation.finish()
