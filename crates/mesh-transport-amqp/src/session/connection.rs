@@ -4,7 +4,6 @@ use std::io;
 use std::net::{Shutdown, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_rs::traits::{Executor, Reactor};
@@ -26,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::instrument::WithSubscriber as _;
 
 use super::frame::{CloseReason, FrameFilter, Returns};
-use super::status::{Cached, Status};
+use super::status::Status;
 use crate::error::{disconnected, from_lapin, sanitize};
 use crate::options::AmqpOptions;
 
@@ -35,9 +34,6 @@ const ERROR_GRACE: Duration = Duration::from_millis(200);
 
 /// The time that one of several servers has to accept a TCP connection.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// How many unusable channel IDs a connection skips before it is replaced.
-const MAX_STALE_IDS: u32 = 64;
 
 type FilteredStream = FrameFilter<Box<dyn ByteStream>>;
 
@@ -99,10 +95,7 @@ pub(crate) struct Connection {
     /// The broker's product name and version.
     pub(crate) broker: Option<String>,
     socket: Socket,
-    stale_ids: AtomicU32,
     pub(super) status: Arc<Status>,
-    /// A channel shared by passive queue declarations.
-    pub(super) lookup_channel: Cached<Channel>,
 }
 
 /// A second handle to the TCP socket. Shutting it down stops lapin's I/O thread, which would
@@ -162,14 +155,7 @@ impl Connection {
                 .await
                 .map_err(|error| login_error(target, reason.get().unwrap_or(&error)))?;
             tokio::spawn(monitor(inner.events_listener(), stopped, Arc::clone(status), reason));
-            Ok(Self {
-                inner,
-                broker: broker.get().cloned(),
-                socket,
-                stale_ids: AtomicU32::new(0),
-                status: Arc::clone(status),
-                lookup_channel: Cached::default(),
-            })
+            Ok(Self { inner, broker: broker.get().cloned(), socket, status: Arc::clone(status) })
         };
         let limit = target.options.connect_timeout;
         let result = timeout(limit, opening).await;
@@ -180,30 +166,12 @@ impl Connection {
     }
 
     /// Opens a channel.
-    ///
-    /// lapin assigns the 2,047 channel IDs in rotation, but never clears the error of an ID whose
-    /// channel the broker closed. Such IDs are skipped, up to [`MAX_STALE_IDS`]. The connection is
-    /// then marked as closed, but its open channels keep working until it is dropped.
     pub(crate) async fn channel(
         &self,
         operation: Operation,
         deadline: Instant,
     ) -> Result<Channel, TransportError> {
-        let opening = async {
-            loop {
-                match self.inner.create_channel().await {
-                    Err(error) if is_stale_id(&error) && self.inner.status().connected() => {
-                        if self.stale_ids.fetch_add(1, Ordering::Relaxed) >= MAX_STALE_IDS {
-                            let reason = "the connection has run out of channel IDs";
-                            self.status.close(disconnected(reason));
-                            return Err(io::Error::other(reason).into());
-                        }
-                    }
-                    result => return result,
-                }
-            }
-        };
-        self.status.call(operation, deadline, opening).await
+        self.status.call(operation, deadline, self.inner.create_channel()).await
     }
 
     pub(crate) fn is_lavinmq(&self) -> bool {
@@ -254,12 +222,6 @@ pub async fn connect_lapin(endpoint: &Endpoint) -> Result<lapin::Connection, Tra
         opened.map_err(|_| TransportError::new(ErrorKind::TimedOut, Operation::Connect))?
     };
     endpoint.connect_any(1, open_in_time).await
-}
-
-/// Returns whether `error` belongs to an earlier channel with the same ID. A broker can reject
-/// `channel.open` only by closing the connection.
-fn is_stale_id(error: &lapin::Error) -> bool {
-    error.is_amqp_soft_error() || matches!(error.kind(), lapin::ErrorKind::InvalidChannelState(..))
 }
 
 /// Authenticates and opens the virtual host. The receiver resolves when lapin's I/O thread exits.

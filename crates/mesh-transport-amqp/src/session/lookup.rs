@@ -49,7 +49,7 @@ impl Session {
         deadline: Instant,
         name: &str,
     ) -> Lookup {
-        let open = self.expendable_channel(&self.consuming, operation, deadline);
+        let open = async { Ok((self.consuming.channel(operation, deadline).await?, None)) };
         let queue = name.to_owned();
         let declare = |channel| async move { declare_passive(&channel, &queue).await };
         optional(self.probe(operation, deadline, name, open, declare).await)
@@ -68,7 +68,7 @@ impl Session {
         F: Future<Output = lapin::Result<T>> + Send + 'static,
     {
         let open = async {
-            let connect = || self.open_extra("probing", operation);
+            let connect = || self.open_probing(operation);
             // The broker may have a limit on connections.
             let probing = self.probing.get_or_create(operation, deadline, connect).await.ok();
             let connection = probing.as_deref().unwrap_or(&self.consuming);
@@ -105,11 +105,8 @@ impl Session {
         let (answer, answered) = oneshot::channel();
         tokio::spawn(async move {
             let in_progress = Arc::clone(&session.lookups);
-            let mut lookup = pin!(async {
-                let limit = started + patience + OVERDUE_LIMIT;
-                let found = session.call(operation, limit, call).await;
-                found.inspect_err(|error| session.record_error(error))
-            });
+            let limit = started + patience + OVERDUE_LIMIT;
+            let mut lookup = pin!(session.call(operation, limit, call));
             if let Ok(found) = timeout(patience, &mut lookup).await {
                 drop((in_progress, connection));
                 return drop(answer.send(found));
@@ -133,10 +130,8 @@ impl Session {
         if self.is_stalled(name) {
             return Err(unavailable(operation, name));
         }
-        let auxiliary = self.auxiliary(operation, deadline).await;
-        let connection = auxiliary.as_deref().unwrap_or(&self.consuming);
-        let open = || connection.channel(operation, deadline);
-        let shared = &connection.lookup_channel;
+        let open = || self.consuming.channel(operation, deadline);
+        let shared = &self.lookup_channel;
         if let Ok(channel) = shared.get_or_create(operation, deadline, open).await {
             let now = Instant::now();
             let limit = now + SHARED_CHANNEL_LIMIT.min(deadline.saturating_duration_since(now) / 2);

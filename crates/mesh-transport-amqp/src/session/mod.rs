@@ -13,7 +13,6 @@ mod status;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::counts::Silence;
-use crate::error::{disconnected, is_channel_error, session_lost, timed_out};
+use crate::error::{disconnected, session_lost, timed_out};
 use crate::options::AmqpOptions;
 
 #[cfg(feature = "raw")]
@@ -44,9 +43,6 @@ pub(crate) use status::{Cached, IsOpen, Status};
 
 /// How long after a reconnect a queue may still be electing its leader.
 const ELECTION_WINDOW: Duration = Duration::from_secs(30);
-
-/// The number of channel errors after which the auxiliary connection is opened.
-pub(crate) const AUXILIARY_THRESHOLD: u32 = 128;
 
 pub(crate) type Binding = (AmqpExchange, BindingPattern);
 
@@ -63,13 +59,10 @@ pub(crate) struct Session {
     pub(crate) publishing: Connection,
     pub(crate) consuming: Connection,
     publisher: Publisher,
-    /// Each channel error makes one of its connection's channel IDs unusable (see
-    /// [`Connection::channel`]). After many errors, calls that may fail move to this third
-    /// connection, which can be replaced without interrupting consumers.
-    auxiliary: Cached<Connection>,
+    /// A channel of the consuming connection that passive queue declarations share.
+    lookup_channel: Cached<Channel>,
     /// The connection of [`probe_separately`](Self::probe_separately).
     probing: Cached<Connection>,
-    channel_errors: AtomicU32,
     /// Held while a consumer that acknowledges is starting; see [`consume`](Self::consume).
     starting: Arc<tokio::sync::Mutex<()>>,
     /// The exchanges that [`ensure_exchange`](Self::ensure_exchange) has found or declared.
@@ -110,7 +103,6 @@ impl mesh_transport_util::Session for Session {
 
     fn end(&self, reason: &TransportError) {
         self.status.close(reason.clone());
-        self.auxiliary.clear();
         self.probing.clear();
         self.publishing.abort();
         self.consuming.abort();
@@ -157,9 +149,8 @@ impl Session {
             publishing,
             consuming,
             publisher,
-            auxiliary: Cached::default(),
+            lookup_channel: Cached::default(),
             probing: Cached::default(),
-            channel_errors: AtomicU32::new(0),
             starting: Arc::default(),
             exchanges: Mutex::default(),
             stalled: Mutex::default(),
@@ -192,7 +183,6 @@ impl Session {
         let idle = self.publisher.is_idle();
         let has_open_lookups = self.has_open_lookups();
         self.status.close(closed_error(Operation::Connect));
-        self.auxiliary.clear();
         // Outstanding confirms suggest a blocked connection, which cannot complete a handshake.
         if !idle {
             self.publishing.abort();
@@ -241,7 +231,7 @@ impl Session {
             Err(_) => timed_out(operation),
         };
         let blocked = self.status.blocked.lock().clone();
-        Err(match blocked.or_else(|| self.auxiliary.get()?.status.blocked.lock().clone()) {
+        Err(match blocked {
             Some(reason) => {
                 error.with_detail(format!("connection blocked by the broker: {reason}"))
             }
@@ -259,10 +249,8 @@ impl Session {
     where
         F: Future<Output = lapin::Result<T>>,
     {
-        let (channel, _auxiliary) =
-            self.expendable_channel(&self.consuming, operation, deadline).await?;
-        let result = self.call(operation, deadline, call(channel)).await;
-        result.inspect_err(|error| self.record_error(error))
+        let channel = self.consuming.channel(operation, deadline).await?;
+        self.call(operation, deadline, call(channel)).await
     }
 
     /// Starts a consumer of `queue`. If the future is dropped, `channel` is closed.
@@ -298,59 +286,14 @@ impl Session {
         receiver.await.map_err(io::Error::other)?
     }
 
-    /// Opens a channel for a call that the broker may reject: on the auxiliary connection if that
-    /// is in use, otherwise on `fallback`.
-    ///
-    /// Also returns the auxiliary connection, if the channel belongs to it. Hold it until the call
-    /// completes: the session may replace that connection at any time, which would close its socket.
-    async fn expendable_channel(
-        &self,
-        fallback: &Connection,
-        operation: Operation,
-        deadline: Instant,
-    ) -> Result<(Channel, Option<Arc<Connection>>), TransportError> {
-        if let Some(auxiliary) = self.auxiliary(operation, deadline).await
-            && let Ok(channel) = auxiliary.channel(operation, deadline).await
-        {
-            return Ok((channel, Some(auxiliary)));
-        }
-        Ok((fallback.channel(operation, deadline).await?, None))
-    }
-
-    fn record_error(&self, error: &TransportError) {
-        if is_channel_error(error) {
-            self.channel_errors.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// Returns the auxiliary connection, unless channel errors are rare or it cannot be opened.
-    async fn auxiliary(&self, operation: Operation, deadline: Instant) -> Option<Arc<Connection>> {
-        if self.channel_errors.load(Ordering::Relaxed) < AUXILIARY_THRESHOLD {
-            return None;
-        }
-        let open = || self.open_extra("auxiliary", operation);
-        let opened = self.auxiliary.get_or_create(operation, deadline, open).await;
-        if let Err(error) = &opened {
-            tracing::debug!(%error, "cannot open the auxiliary connection");
-            // Wait for another batch of errors before trying again.
-            self.channel_errors.store(0, Ordering::Relaxed);
-        }
-        opened.ok()
-    }
-
-    /// Opens a connection whose loss does not end the session.
-    async fn open_extra(
-        &self,
-        role: &str,
-        operation: Operation,
-    ) -> Result<Connection, TransportError> {
+    /// Opens the probing connection, whose loss does not end the session.
+    async fn open_probing(&self, operation: Operation) -> Result<Connection, TransportError> {
         let target = Target::new(&self.endpoint, &self.server, &self.options)?;
         let status = Arc::default();
-        let returns = Some(Arc::clone(&self.publisher.returns));
         tokio::select! {
             biased;
             reason = self.status.closed() => Err(session_lost(operation, reason)),
-            opened = Connection::open(&target, role, &status, returns) => opened,
+            opened = Connection::open(&target, "probing", &status, None) => opened,
         }
     }
 }

@@ -304,24 +304,19 @@ impl Session {
     ) -> Result<Confirmation, TransportError> {
         let _permit = self.publisher.trials.acquire().await.map_err(|_| closed_error(operation))?;
         let idle = self.publisher.idle_trial_channels.lock().pop();
-        let (channel, auxiliary) = match idle.filter(|channel| channel.is_open()) {
-            Some(channel) => (channel, None),
+        let channel = match idle.filter(|channel| channel.is_open()) {
+            Some(channel) => channel,
             None => {
-                let (channel, auxiliary) =
-                    self.expendable_channel(&self.publishing, operation, deadline).await?;
-                (Arc::new(self.enable_confirms(channel, operation, deadline).await?), auxiliary)
+                let channel = self.publishing.channel(operation, deadline).await?;
+                Arc::new(self.enable_confirms(channel, operation, deadline).await?)
             }
         };
         let confirmation = self
             .send(Arc::clone(&channel), operation, publication, &None)
             .await?
-            .map_err(|error| self.status.convert(&error, operation))
-            .inspect_err(|error| self.record_error(error))?;
+            .map_err(|error| self.status.convert(&error, operation))?;
         self.publisher.accept(&publication.route);
-        // A channel of the auxiliary connection could be closed in the middle of a later trial.
-        if auxiliary.is_none() {
-            self.publisher.idle_trial_channels.lock().push(channel);
-        }
+        self.publisher.idle_trial_channels.lock().push(channel);
         Ok(confirmation)
     }
 

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::session::{AUXILIARY_THRESHOLD, Connection, Target};
+use crate::session::{Connection, Target};
 use crate::{Auth, connect};
 
 const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
@@ -181,9 +181,7 @@ async fn all_connections_of_a_session_use_one_server() {
     first.refuse(true).await.unwrap();
     let session = Session::open(1, &endpoint, &AmqpOptions::default()).await.unwrap();
     first.refuse(false).await.unwrap();
-    for _ in 0..=AUXILIARY_THRESHOLD {
-        session.queue_info(Operation::Inspect, deadline(), "missing").await.unwrap();
-    }
+    session.probe_separately(Operation::Inspect, deadline(), "q", async |_| Ok(())).await.unwrap();
     assert_eq!([first, second].map(|proxy| proxy.connections()), [0, 3]);
 }
 

@@ -8,9 +8,7 @@ use mesh_tests::by_tier;
 use mesh_tests::servers::{Direction, Proxy};
 
 use super::*;
-use crate::session::{
-    AUXILIARY_THRESHOLD, Confirmation, Publication, correlation_id, declare_passive,
-};
+use crate::session::{Confirmation, Publication, correlation_id};
 
 /// The number of channel IDs of a connection.
 const CHANNEL_IDS: usize = 2047;
@@ -256,49 +254,6 @@ async fn pending_confirm_fails_when_the_other_connection_is_lost() {
     let (result, ()) = tokio::join!(send(&session, AmqpExchange::Default, "q"), abort_consuming);
     let error = expect_error(result, ErrorKind::Disconnected);
     assert!(!format!("{error:?}").contains("Heartbeat"), "{error:?}");
-}
-
-/// Looks a queue up on a new channel of the consuming connection.
-async fn look_up(session: &Session, queue: &str) -> Result<(), TransportError> {
-    let channel = session.consuming.channel(Operation::Inspect, deadline()).await?;
-    session.call(Operation::Inspect, deadline(), declare_passive(&channel, queue)).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier"]
-async fn full_tier_stale_channel_ids_are_skipped_until_too_many() {
-    let fixture = Fixture::new().await;
-    fixture.queue("q", json!({})).await;
-    let session = session(&fixture, "n1.mail").await;
-    for _ in 0..20 {
-        expect_error(look_up(&session, "missing").await, ErrorKind::NotFound);
-    }
-    for _ in 0..CHANNEL_IDS + 20 {
-        look_up(&session, "q").await.unwrap();
-    }
-    while look_up(&session, "missing").await.unwrap_err().kind() == ErrorKind::NotFound {}
-    assert_contains(&wait(session.status.closed()).await, "run out of channel IDs");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier"]
-async fn full_tier_call_survives_replacement_of_auxiliary_connection() {
-    let fixture = Fixture::new().await;
-    fixture.queue("q", json!({})).await;
-    let session = &session(&fixture, "n1.mail").await;
-    let cause_channel_errors = |count| async move {
-        for _ in 0..count {
-            let queue = session.queue_info(Operation::Inspect, deadline(), "missing").await;
-            assert!(queue.unwrap().is_none());
-        }
-    };
-    cause_channel_errors(AUXILIARY_THRESHOLD as usize).await;
-    let slow_call = |channel| async move {
-        cause_channel_errors(CHANNEL_IDS + 200).await;
-        declare_passive(&channel, "q").await
-    };
-    let deadline = deadline() + Duration::from_secs(120);
-    session.isolated(Operation::Inspect, deadline, slow_call).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
