@@ -15,17 +15,13 @@ use crate::text;
 const GUIDE: &str = include_str!("../../../../../docs/guides/from-rabbitmq.md");
 
 /// Like the old `shop`, with the customer `new`.
-///
-/// Neither waits for its consumers. Debug builds on two cores forward little more than 200 messages a
-/// second, and near that rate the backlog of each kill takes minutes to clear.
 const SHOP: &str = r#"
-import itertools, signal, time
+import itertools, legacy, time
 from meshbus import MeshError, Service
 
 shop = Service("shop", emits=["order.placed", "order.cancelled"])
-stop = []
-signal.signal(signal.SIGTERM, lambda *_: stop.append(True))
-for sent in itertools.takewhile(lambda _: not stop, itertools.count()):
+legacy.stop_on_sigterm()
+for sent in itertools.takewhile(lambda _: not legacy.stopping, itertools.count()):
     name = "order.cancelled" if sent % 2 else "order.placed"
     while True:
         try:
@@ -34,7 +30,7 @@ for sent in itertools.takewhile(lambda _: not stop, itertools.count()):
         except MeshError:
             time.sleep(0.1)
     print(name, "new", sent)
-    time.sleep(0.03)
+    legacy.pause_after("new", sent)
 "#;
 
 const PRICES: &str = r#"

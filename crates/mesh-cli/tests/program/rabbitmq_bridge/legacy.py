@@ -7,10 +7,18 @@ import signal
 import sys
 import time
 import uuid
+from pathlib import Path
 
 import pika
 
+# How many orders a shop may be ahead of its consumers. The bridge prefetches 16.
+MAX_LEAD = 200
+
 stopping = False
+
+
+def stop_on_sigterm():
+    signal.signal(signal.SIGTERM, lambda *_: globals().update(stopping=True))
 
 
 def connect():
@@ -22,7 +30,7 @@ def connect():
 
 def keep_running(work):
     """Runs `work` with a channel until SIGTERM, and again after each lost connection."""
-    signal.signal(signal.SIGTERM, lambda *_: globals().update(stopping=True))
+    stop_on_sigterm()
     while not stopping:
         try:
             channel = connect()
@@ -48,6 +56,24 @@ def consumer(queue):
     consume(queue, lambda _, method, __, order: print(method.routing_key, order["customer"], order["id"]))
 
 
+def has_arrived(customer, number):
+    """Tells whether `ledger` and some version of `stock` have printed an order."""
+    line = f" {customer} {number}\n"
+    return all(any(line in file.read_text() for file in Path().glob(name)) for name in ["ledger", "*stock"])
+
+
+def pause_after(customer, number):
+    """Separates a shop's orders, and lets consumers that have fallen behind catch up.
+
+    On a busy machine, a debug build forwards fewer messages than the shops send. The backlog would then
+    grow without limit, and no queue would ever be empty.
+    """
+    time.sleep(0.03)
+    if number >= MAX_LEAD and not has_arrived(customer, number - MAX_LEAD):
+        while not (stopping or has_arrived(customer, number)):
+            time.sleep(0.1)
+
+
 def shop(customer):
     """Places and cancels orders. Only the former have a message ID."""
     sent = 0
@@ -59,8 +85,8 @@ def shop(customer):
             properties = pika.BasicProperties(message_id=message_id, delivery_mode=2)
             channel.basic_publish("orders", key, json.dumps({"customer": customer, "id": sent}), properties)
             print(key, customer, sent)
+            pause_after(customer, sent)
             sent += 1
-            time.sleep(0.03)
 
     keep_running(work)
 
