@@ -148,8 +148,8 @@ impl Session {
         Box::pin(self.probe_queue(operation, deadline, name)).await
     }
 
-    /// Keeps a blocked channel open. If our close crossed the broker's, lapin would treat the second
-    /// `close-ok` as an error of the whole connection.
+    /// Keeps a blocked channel until the broker answers. Meanwhile it counts as an
+    /// [open lookup](Self::has_open_lookups), so closing the session does not wait for it.
     fn keep_until_answered(
         self: &Arc<Self>,
         channel: Arc<Channel>,
