@@ -7,6 +7,9 @@
 
 const { MeshError } = require("./errors.js");
 
+// npm only warns about `engines`, and without this feature large integers would be rounded.
+if (!JSON.rawJSON) throw new Error(`meshbus needs Node.js 26 or newer, but this is ${process.version}`);
+
 /** The limit of the protocol. */
 const MAX_DEPTH = 128;
 /** Matches each integer that may be unsafe, and rarely text in a string. */

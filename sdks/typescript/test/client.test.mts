@@ -143,6 +143,12 @@ test("a service in the background is unhealthy and waits, until a retry has conn
   await assert.rejects(new Service("Shop!").startInBackground(), { kind: "invalid" });
 });
 
+test("a Node.js that would round large integers is refused", () => {
+  const script = `delete JSON.rawJSON; await import("${import.meta.resolve("meshbus")}");`;
+  const child = spawnSync(process.execPath, ["--input-type=module", "--eval", script], { timeout: 60_000 });
+  assert.match(`${child.stderr}`, /Error: meshbus needs Node.js 26 or newer, but this is v\d+/);
+});
+
 test("the runtime's death ends a process that only logs it", () => {
   for (const [start, logger] of [
     ["await shop.start()", "unhandledRejection"],
