@@ -28,6 +28,8 @@ const SHARED_CHANNEL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The message and consumer counts of a queue, or `None` if it does not exist.
 type Lookup = Result<Option<Queue>, TransportError>;
+/// The latest lookup of a queue, and when it began. The next one runs while this is locked.
+pub(super) type LatestLookup = tokio::sync::Mutex<Option<(Instant, Lookup)>>;
 
 impl Session {
     /// Looks a queue up, and waits for it until `deadline`. A quorum queue without a leader
@@ -130,6 +132,7 @@ impl Session {
         if self.is_stalled(name) {
             return Err(unavailable(operation, name));
         }
+        let asked = Instant::now();
         let open = || self.consuming.channel(operation, deadline);
         let shared = &self.lookup_channel;
         if let Ok(channel) = shared.get_or_create(operation, deadline, open).await {
@@ -145,7 +148,37 @@ impl Session {
             }
         }
         // Another caller's queue may have closed or blocked the shared channel.
-        Box::pin(self.probe_queue(operation, deadline, name)).await
+        Box::pin(self.probe_queue_jointly(operation, deadline, name, asked)).await
+    }
+
+    /// Like [`probe_queue`](Self::probe_queue), but concurrent callers share one lookup, so that a
+    /// burst of calls cannot use up the connection's channels.
+    ///
+    /// A lookup that began before the caller `asked` does not count, because it can have missed a
+    /// consumer that the caller knows of.
+    async fn probe_queue_jointly(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+        asked: Instant,
+    ) -> Lookup {
+        let latest = {
+            let mut queues = self.latest_lookups.lock();
+            queues.retain(|_, latest| Arc::strong_count(latest) > 1);
+            Arc::clone(queues.entry(name.to_owned()).or_default())
+        };
+        let latest = timeout_at(deadline, latest.lock()).await;
+        let mut latest = latest.map_err(|_| timed_out(operation))?;
+        if let Some((_, lookup)) = latest.as_ref().filter(|(began, _)| *began >= asked) {
+            return lookup.clone();
+        }
+        let began = Instant::now();
+        match self.probe_queue(operation, deadline, name).await {
+            // The other callers have their own deadlines.
+            Err(error) if error.kind() == ErrorKind::TimedOut => Err(error),
+            lookup => latest.insert((began, lookup)).1.clone(),
+        }
     }
 
     /// Keeps a blocked channel until the broker answers. Meanwhile it counts as an

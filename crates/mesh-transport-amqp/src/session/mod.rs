@@ -36,6 +36,7 @@ use crate::options::AmqpOptions;
 #[cfg(feature = "raw")]
 pub use connection::connect_lapin;
 pub(crate) use connection::{Connection, Target};
+use lookup::LatestLookup;
 pub(crate) use lookup::declare_passive;
 use publisher::Publisher;
 pub(crate) use publisher::{Confirmation, Publication, correlation_id};
@@ -61,6 +62,8 @@ pub(crate) struct Session {
     publisher: Publisher,
     /// A channel of the consuming connection that passive queue declarations share.
     lookup_channel: Cached<Channel>,
+    /// The queues that are being looked up after a failure of that channel.
+    latest_lookups: Mutex<HashMap<String, Arc<LatestLookup>>>,
     /// The connection of [`probe_separately`](Self::probe_separately).
     probing: Cached<Connection>,
     /// Held while a consumer that acknowledges is starting; see [`consume`](Self::consume).
@@ -150,6 +153,7 @@ impl Session {
             consuming,
             publisher,
             lookup_channel: Cached::default(),
+            latest_lookups: Mutex::default(),
             probing: Cached::default(),
             starting: Arc::default(),
             exchanges: Mutex::default(),

@@ -30,6 +30,9 @@ use tokio::time::Instant;
 use crate::session::Session;
 use crate::{AmqpOptions, Endpoint};
 
+/// The number of channel IDs of a connection.
+const CHANNEL_IDS: usize = 2047;
+
 fn deadline() -> Instant {
     Instant::now() + TIMEOUT
 }

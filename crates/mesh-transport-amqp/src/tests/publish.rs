@@ -10,9 +10,6 @@ use mesh_tests::servers::{Direction, Proxy};
 use super::*;
 use crate::session::{Confirmation, Publication, correlation_id};
 
-/// The number of channel IDs of a connection.
-const CHANNEL_IDS: usize = 2047;
-
 fn publication(exchange: AmqpExchange, key: &str, body: impl Into<bytes::Bytes>) -> Publication {
     let route = (exchange, key.into());
     let properties = BasicProperties::default();

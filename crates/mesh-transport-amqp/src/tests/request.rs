@@ -174,6 +174,18 @@ async fn request_is_not_left_in_a_queue_without_consumers() {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
+async fn burst_of_calls_to_a_missing_tool_leaves_channels_for_other_calls() {
+    let (_fixture, mail, crm) = set_up().await;
+    let mut calls = serve(&mail, TOOL).await.unwrap();
+    let burst = join_all((0..2 * CHANNEL_IDS).map(|_| request(&crm, "mesh.tools.mail.missing")));
+    let (results, _) = tokio::join!(burst, round_trip(&crm, TOOL, &mut calls));
+    for result in results {
+        expect_error(result, ErrorKind::NoResponders);
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
 async fn late_reply_does_not_hide_that_its_responder_has_left() {
     let (_fixture, mail, crm) = set_up().await;
     let mut calls = serve(&mail, TOOL).await.unwrap();
