@@ -10,6 +10,8 @@ pub(crate) const STOP: &str = "cannot change brokers while it runs; stop it and 
 const START: &str = "is stopped; its credential file has changed, so start it with the current one";
 const REVOKED: &str =
     "has a backlog, but is revoked; give it a new secret with `mesh credential rotate`";
+const UNCOUNTED: &str = "answers, but is missing from the source's statistics; if that lasts for a \
+                         minute, look for a failure of the management agent in RabbitMQ's log";
 
 /// A condition, as a sentence without the user's name.
 type Condition = (WaitingKind, String);
@@ -67,6 +69,11 @@ impl<'a> Observation<'a> {
     pub(crate) fn has_answered(&self) -> bool {
         let Processes { live, restart_only } = self.processes;
         !self.on_source() || self.answers.on_source() >= (live + restart_only).max(1)
+    }
+
+    /// Returns whether a process has answered, although the statistics show none.
+    fn is_uncounted(&self) -> bool {
+        self.processes.live == 0 && self.answers.on_source() > 0
     }
 
     /// Returns how many processes on the source can answer a request.
@@ -197,6 +204,7 @@ impl<'a> Observation<'a> {
                 "is still connected to the target; it leaves once its `.move` file is gone",
             ),
             Phase::Armed if user.is_module() || user.appends => match state {
+                Source if !restarts && self.is_uncounted() => (Arming, UNCOUNTED),
                 Source if !restarts => return Some(self.silence(address)),
                 RestartOnly if !restarts => (
                     Arming,
@@ -317,4 +325,34 @@ fn backlog(ready: u64, unacknowledged: u64, side: &str) -> Condition {
         text += "; if that lasts, they may be failing, so check its log";
     }
     (WaitingKind::Backlog, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_core::identity::Principal;
+
+    use super::*;
+
+    #[test]
+    fn armed_user_waits_for_whichever_is_missing_of_its_answer_and_the_statistics() {
+        let user = User::new(Principal::from_amqp_user("n1.mail").unwrap());
+        let record = Record { phase: Phase::Armed, ..Record::default() };
+        let answer = r#"{"id": 1, "marker": true, "on_source": true, "queue": "allowed",
+            "unsettled": 0, "caught_up": false, "busy": false}"#;
+        for (counted, answered, expected) in [
+            (0, 0, Some("does not answer on the target")),
+            (2, 1, Some("does not answer on the target")),
+            (0, 1, Some("missing from the source's statistics")),
+            (1, 1, None),
+        ] {
+            let mut seen = Observation::new(&user);
+            seen.connections = vec!["publishing".to_owned(), "consuming".to_owned()];
+            seen.processes.live = counted;
+            seen.answers.list.resize_with(answered, || serde_json::from_str(answer).unwrap());
+            seen.state = seen.user_state(record.phase);
+            let text = seen.condition(&record, true, "nats").map(|(_, text)| text);
+            assert_eq!(text.is_some(), expected.is_some(), "{text:?}");
+            assert!(text.iter().zip(expected).all(|(text, it)| text.contains(it)), "{text:?}");
+        }
+    }
 }
