@@ -102,10 +102,14 @@ impl Keys {
             return Err(KeysError::TooMany);
         }
         let mut keys: Vec<Key> = Vec::with_capacity(set.keys.len());
-        for value in set.keys {
+        for mut value in set.keys {
             // Private keys have `d`, and symmetric keys have `k`.
             if value.get("d").is_some() || value.get("k").is_some() {
                 return Err(KeysError::Secret);
+            }
+            // RFC 9864 gives `EdDSA` on this curve its own name, which the parser does not know.
+            if value["alg"] == "Ed25519" {
+                value["alg"] = Algorithm::EdDsa.as_str().into();
             }
             // Unsupported keys may be intended for other consumers.
             let Some(key) = serde_json::from_value(value).ok().and_then(|jwk| Key::from_jwk(&jwk))

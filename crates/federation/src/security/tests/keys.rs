@@ -48,6 +48,14 @@ fn rfc_example_signatures_verify() {
 }
 
 #[test]
+fn ed25519_key_may_name_its_algorithm_after_its_curve() {
+    let mut key = jwk(&EDDSA);
+    key["alg"] = json!("Ed25519");
+    assert_eq!(parse_keys(&[key]), parse_keys(&[jwk(&EDDSA)]));
+    assert!(!is_usable(|k| k["alg"] = json!("Ed25519")));
+}
+
+#[test]
 fn key_must_allow_signature_verification() {
     assert!(is_usable(|_| {}));
     assert!(is_usable(|k| k["key_ops"] = json!(["verify"])));
