@@ -2,11 +2,12 @@
 
 use mesh_core::catalog::CatalogEntry;
 use mesh_core::tool::ToolRef;
-use rmcp::model::{CallToolResult, ContentBlock, JsonObject, Tool, ToolAnnotations};
+use rmcp::model::{CallToolResult, ContentBlock, Tool, ToolAnnotations};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use super::schema;
 use crate::client::CallError;
 
 /// The longest tool name that all common clients accept.
@@ -37,28 +38,17 @@ pub(super) fn parse_mcp_name(name: &str) -> Option<ToolRef> {
 /// The output schema goes into the description. The mesh does not enforce it, but clients enforce
 /// `outputSchema`, so they would discard the reply of a tool that has already had its effect.
 pub(super) fn tool(entry: &CatalogEntry) -> Tool {
-    let description = match &entry.output {
-        Some(schema) => format!("{}\n\nOutput schema: {}", entry.description, json!(schema)),
-        None => entry.description.clone(),
-    };
-    Tool::new(mcp_name(&entry.name()), description, input_schema(entry.input.clone()))
+    let mut description = entry.description.clone();
+    // The flattened schema does not show which fields belong together.
+    if schema::has_top_level_combinator(&entry.input) {
+        description += &format!("\n\nExact input schema: {}", json!(entry.input));
+    }
+    if let Some(output) = &entry.output {
+        description += &format!("\n\nOutput schema: {}", json!(output));
+    }
+    Tool::new(mcp_name(&entry.name()), description, schema::for_clients(entry.input.clone()))
         .with_title(entry.name().to_string())
         .with_annotations(ToolAnnotations::new().idempotent(entry.repeatable))
-}
-
-/// Removes the malformed parts of a schema for which clients reject the entire list of tools.
-fn input_schema(mut schema: JsonObject) -> JsonObject {
-    schema.retain(|keyword, value| match keyword.as_str() {
-        "required" => value.as_array().is_some_and(|names| names.iter().all(Value::is_string)),
-        "$schema" => value.is_string(),
-        _ => true,
-    });
-    if let Some(Value::Object(properties)) = schema.get_mut("properties") {
-        for property in properties.values_mut().filter(|property| !property.is_object()) {
-            *property = json!({});
-        }
-    }
-    schema
 }
 
 /// Returns the tool's JSON as text. An object is also returned as structured content, which

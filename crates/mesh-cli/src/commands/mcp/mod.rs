@@ -2,6 +2,7 @@
 
 mod convert;
 mod progress;
+mod schema;
 mod server;
 mod tools;
 
