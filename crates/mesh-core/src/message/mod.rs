@@ -178,7 +178,9 @@ pub(crate) fn is_broker_header(name: &str) -> bool {
         name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
     };
     let equals = |other: &str| name.eq_ignore_ascii_case(other);
-    ["status", "cc", "bcc", "x-death", "x-delivery-count"].into_iter().any(equals)
+    ["status", "cc", "bcc", "x-death", "x-delivery-count", "x-acquired-count"]
+        .into_iter()
+        .any(equals)
         || ["nats-", "x-first-death-", "x-last-death-"].into_iter().any(has_prefix)
 }
 

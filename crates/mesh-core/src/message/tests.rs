@@ -64,6 +64,7 @@ fn broker_headers_are_rejected_case_insensitively() {
         "CC",
         "bcc",
         "x-death",
+        "x-acquired-count",
         "X-First-Death-Queue",
         "X-Delivery-Count",
         "Status",

@@ -81,6 +81,7 @@ fn content_type_header_overrides_property() {
 fn reserved_and_invalid_headers_are_skipped() {
     let received = with_headers(&[
         ("x-death", AMQPValue::FieldArray(FieldArray::default())),
+        ("x-acquired-count", AMQPValue::LongLongInt(2)),
         ("x-first-death-queue", long_string("q")),
         ("x-last-death-queue", long_string("q")),
         ("x-delivery-count", AMQPValue::LongLongInt(3)),
