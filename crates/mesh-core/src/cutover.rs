@@ -37,7 +37,7 @@ pub enum UserPhase {
     Armed,
     /// New events go to the target, and the source may hold older ones.
     Switching,
-    /// The user has nothing left on the source.
+    /// The user has nothing left on the source. Calls go to the target even without the marker.
     Switched,
     /// New events go to the source, and the target may hold older ones.
     RollingBack,
@@ -56,6 +56,10 @@ pub struct Request {
     /// How much longer than usual a process may wait for a slow source, in milliseconds. Default: 0.
     #[serde(default)]
     pub extra_ms: u16,
+    /// Whether to start no append on the source until `queue` is `Allowed`, for at most 3 s, because
+    /// the source may be about to close the connections. Default: `false`.
+    #[serde(default)]
+    pub pause: bool,
 }
 
 impl Request {

@@ -5,26 +5,29 @@
 //! therefore *fences* each user of the source by withdrawing its permissions, closes its connections,
 //! and only then trusts the count. The processes reconnect with the new permissions.
 //!
+//! Recent brokers close the connections themselves whenever a permission changes. A user is therefore
+//! fenced only at the moment at which it is closed.
+//!
 //! Each round surveys both brokers, asks the processes for their state, and advances every user that is
 //! ready. A process is *idle* if it sees the marker, and has no event, publish or call on the source.
 //!
 //! ```text
-//!            (1)                 (2)                 (3)           (4)
-//!  unfenced ────▶ may not write ────▶ may not read ────▶ closed ────▶ drained
-//!                       ▲                  │               │
-//!                       └─── the queue has a message ──────┘
+//!                (1)                             (2)             (3)
+//!  may read ──────────▶ may not write or read ────────▶ closed ──────▶ drained
+//!      ▲                         │                        │
+//!      └──────────────── the queue has a message ─────────┘
 //! ```
 //!
 //! | | Guard | Invariant |
 //! |---|---|---|
-//! | 1 | EVENTS on the target accepts events | A publisher that the source refuses can use the target |
-//! | 2 | Every publisher has moved, the queue is empty, and the user's processes are idle | An ordered module stops waiting for its queue only when no older event can be in it |
-//! | 3 | The processes are still idle. If they serve tools, no process of any user has a call on the source | No handler, publish or call is interrupted |
-//! | 4 | The connections that the user and all publishers had are gone; then the queue has no message and no reader; then the restrictions still hold | No event is stranded |
+//! | 1 | EVENTS on the target accepts events, every publisher has moved, and the queue is empty | A publisher that the source refuses can use the target. An ordered module stops waiting for its queue only when no older event can be in it |
+//! | 1, 2 | The user's processes are idle. If they serve tools, no process of any user has a call on the source | No handler, publish or call is interrupted |
+//! | 3 | The connections that the user and all publishers had are gone; then the queue has no message and no reader; then the restrictions still hold | No event is stranded |
 //!
-//! Guards 2 and 3 rely on the answers of the processes, and only choose a harmless moment to close the
-//! connections. Guard 4 is the proof, and relies only on the broker. A process that does not answer for
-//! [`MAX_SILENCE`] can therefore count as idle. A user without a queue skips 2 and 4.
+//! Guards 1 and 2 rely on the answers of the processes, and only choose a harmless moment to close the
+//! connections. Guard 3 is the proof, and relies only on the broker. A process that does not answer for
+//! [`MAX_SILENCE`] can therefore count as idle. A publisher that is silent, offline or without a queue
+//! is denied writing and closed without waiting for the other publishers.
 //!
 //! Once every user is drained, the phase is `Switched`. The rounds continue until the running processes
 //! have read that phase from their `.move` files, which may be copies that arrive late. A process with
@@ -35,7 +38,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mesh_core::cutover::QueueAccess;
+use mesh_core::cutover::{QueueAccess, takes_part};
 use mesh_core::identity::Principal;
 use mesh_core::port::Restrictions;
 use mesh_core::time::Timestamp;
@@ -60,13 +63,15 @@ struct Run {
 /// The next step for one user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Goes back to "may not write", because the queue has a message or a process thinks that it
-    /// may not read.
+    /// Goes back to "may read", because the queue has a message or a process thinks that it may not
+    /// read.
     AllowReading,
-    /// Takes transitions 2 and 3.
+    /// Takes transitions 1 and 2.
     DenyReadingAndClose,
-    /// Takes transition 3, and leaves the permissions as they are.
+    /// Denies writing, and closes the connections.
     Close,
+    /// Denies writing to a user that has no events on the source, and so needs no proof.
+    DenyWriting,
 }
 
 impl Cutover {
@@ -108,10 +113,6 @@ impl Cutover {
         }
         // This precedes any report that tells the operator to start such a module.
         self.promote_drained(record, run).await?;
-        if self.deny_writing(record, &survey).await? {
-            // The survey shows the former permissions, so the later guards need a new one.
-            return Ok(Round::Repeat);
-        }
         let mut has_advanced = false;
         for seen in survey.users.iter().filter(|seen| seen.source_ready() > 0) {
             if abandon.contains(&seen.user.principal) {
@@ -122,10 +123,12 @@ impl Cutover {
         // No queue stays empty while a restart-only module can publish on the source.
         if record.stopped {
             has_advanced |= self.prove_drained(record, &survey).await?;
-            if survey.users.iter().all(|seen| seen.is_switched(record)) {
+            // This precedes the steps, because the survey does not show their effects.
+            let is_switched = survey.users.iter().all(|seen| seen.is_switched(record));
+            has_advanced |= self.take_steps(record, &survey).await?;
+            if is_switched {
                 return self.confirm_phase(record, &survey, run).await;
             }
-            has_advanced |= self.take_steps(record, &survey).await?;
         }
         Ok(if has_advanced { Round::Repeat } else { self.waiting(&survey) })
     }
@@ -145,19 +148,7 @@ impl Cutover {
         Ok(if run.is_confirmed { Round::Done } else { self.waiting(survey) })
     }
 
-    /// Returns whether a permission has changed.
-    async fn deny_writing(&self, record: &Record, survey: &Survey<'_>) -> Result<bool> {
-        // Restart-only modules publish on the source until they are stopped.
-        let is_exempt = |user: &User| !record.stopped && record.restart_only.contains(&user.name);
-        let unfenced = survey.users.iter().filter(|seen| seen.may_write() && !is_exempt(seen.user));
-        let changed = all(unfenced.map(|seen| {
-            let restrictions = Restrictions { deny_append: true, deny_consume: !seen.may_read() };
-            self.restrict(seen.user, restrictions)
-        }));
-        Ok(!changed.await?.is_empty())
-    }
-
-    /// Journals the consumers that pass guard 4. Returns whether there were any to check.
+    /// Journals the consumers that pass guard 3. Returns whether there were any to check.
     async fn prove_drained(&self, record: &mut Record, survey: &Survey<'_>) -> Result<bool> {
         let empty =
             survey.users.iter().filter(|seen| seen.is_closed(record) && seen.is_queue_drained());
@@ -188,7 +179,9 @@ impl Cutover {
         let has_calls = survey.users.iter().flat_map(|seen| &seen.answers.list).any(|it| it.busy);
         let mut steps = Vec::new();
         for seen in &survey.users {
-            let may_close = !(has_calls && seen.user.serves);
+            // A person's processes do not answer, so any call may be theirs.
+            let may_have_calls = seen.user.serves || !takes_part(&seen.user.principal);
+            let may_close = !(has_calls && may_have_calls && seen.on_source());
             let step = next_step(seen, record, now, publishers_have_moved);
             let step = step.filter(|step| may_close || *step == Step::AllowReading);
             steps.extend(step.map(|step| (seen, step)));
@@ -223,24 +216,26 @@ impl Cutover {
     async fn take_step(&self, seen: &Observation<'_>, step: Step) -> Result<Option<Vec<String>>> {
         let user = seen.user;
         let expected = seen.answers.on_source();
-        // The survey may have asked this user before the last publisher had moved.
-        if step == Step::DenyReadingAndClose
-            && user.is_ordered
-            && !self.ask(user, None, expected).await?.prove_empty(seen.source)
-        {
+        if step != Step::AllowReading && !self.is_still_ready(seen, step).await? {
             return Ok(None);
         }
         let access = match step {
             Step::AllowReading => QueueAccess::Allowed,
-            Step::Close if seen.may_read() => QueueAccess::Allowed,
-            Step::Close | Step::DenyReadingAndClose => QueueAccess::Denied,
+            Step::Close | Step::DenyWriting if seen.may_read() => QueueAccess::Allowed,
+            Step::Close | Step::DenyWriting | Step::DenyReadingAndClose => QueueAccess::Denied,
         };
-        // The write permission is read again, so that a vanished fence stays detectable.
-        if step != Step::Close
-            && let Some(current) = self.restrictions(user).await?
-        {
-            let deny_consume = access == QueueAccess::Denied;
-            self.restrict(user, Restrictions { deny_consume, ..current }).await?;
+        // The permissions are read again, so that a fence that has just vanished stays detectable.
+        if let Some(current) = self.restrictions(user).await? {
+            let denies_writing = step != Step::AllowReading && seen.may_write();
+            let deny_consume = match step {
+                Step::AllowReading | Step::DenyReadingAndClose => access == QueueAccess::Denied,
+                Step::Close | Step::DenyWriting => current.deny_consume,
+            };
+            let deny_append = current.deny_append || denies_writing;
+            self.restrict(user, Restrictions { deny_append, deny_consume }).await?;
+        }
+        if step == Step::DenyWriting {
+            return Ok(None);
         }
         let names = self.connections(user).await?;
         let answers = self.ask(user, Some(access), expected).await?;
@@ -260,6 +255,16 @@ impl Cutover {
             }
         }
         Ok(Some(names))
+    }
+
+    /// Asks the processes again, because the survey precedes the other steps of its round. It may also
+    /// have asked them before the last publisher had moved.
+    async fn is_still_ready(&self, seen: &Observation<'_>, step: Step) -> Result<bool> {
+        let expected = seen.answers.on_source();
+        let answers = self.ask(seen.user, None, expected).await?;
+        let needs_proof = step == Step::DenyReadingAndClose && seen.user.is_ordered;
+        let may_hide_events = needs_proof && !answers.prove_empty(seen.source);
+        Ok(answers.on_source() >= expected && answers.are_idle() && !may_hide_events)
     }
 
     pub(crate) async fn restrict(&self, user: &User, restrictions: Restrictions) -> Result<()> {
@@ -304,7 +309,7 @@ fn has_moved(seen: &Observation<'_>, record: &Record) -> bool {
     seen.is_closed(record) || (seen.has_answered() && follows_marker)
 }
 
-/// Applies guards 2 and 3 to one user.
+/// Applies guards 1 and 2 to one user.
 fn next_step(
     seen: &Observation<'_>,
     record: &Record,
@@ -330,6 +335,9 @@ fn next_step(
     if !is_idle {
         return None;
     }
+    if !seen.user.appends && !has_queue {
+        return seen.may_write().then_some(Step::DenyWriting);
+    }
     let may_hide_events = seen.user.is_ordered && !seen.answers.prove_empty(seen.source);
     if reads_queue && publishers_have_moved && is_queue_empty && !may_hide_events {
         return Some(Step::DenyReadingAndClose);
@@ -340,10 +348,6 @@ fn next_step(
         return Some(Step::Close);
     }
     // A running reader is closed only once, unless the other consumers would wait for it.
-    let is_due = if reads_queue {
-        seen.user.appends && (is_unresponsive || !seen.on_source())
-    } else {
-        seen.user.appends || has_queue
-    };
+    let is_due = !reads_queue || (seen.user.appends && (is_unresponsive || !seen.on_source()));
     (is_due && !record.closing.contains_key(name)).then_some(Step::Close)
 }

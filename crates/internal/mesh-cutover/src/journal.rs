@@ -115,6 +115,9 @@ pub(crate) struct Record {
     pub(crate) was_unarmed: bool,
     /// Whether a rollback has yet to move the traffic.
     pub(crate) is_returning: bool,
+    /// Whether it has moved the traffic, but ordered modules may not read their queues yet.
+    #[serde(default)]
+    pub(crate) holds_readers: bool,
     pub(crate) unordered: bool,
     /// The number of messages that stay on the source. It is set once `finish` has read the queues
     /// for the last time.
@@ -132,8 +135,10 @@ impl Record {
             Phase::Switching if !self.drained.contains(user) => Some(UserPhase::Switching),
             Phase::Switching | Phase::Switched => Some(UserPhase::Switched),
             Phase::RollingBack if self.unordered => Some(UserPhase::Unordered),
-            // The publishers must stay on the target until it is closed.
-            Phase::RollingBack if !self.is_returning => Some(UserPhase::RollingBack),
+            // Publishers stay on the target until it is closed, and calls until the fence is lifted.
+            Phase::RollingBack if !self.is_returning && !self.holds_readers => {
+                Some(UserPhase::RollingBack)
+            }
             _ => None,
         }
     }

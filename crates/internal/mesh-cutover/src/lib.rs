@@ -267,7 +267,15 @@ impl Cutover {
 
     /// Writes the journal, and then gives each user the phase that follows from it.
     async fn save(&self, record: &Record) -> Result<()> {
-        record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))?;
+        self.write_journal(record).await?;
+        self.distribute_phases(record).await
+    }
+
+    async fn write_journal(&self, record: &Record) -> Result<()> {
+        record.save(&*self.ports.journal).await.map_err(storage("writing the journal"))
+    }
+
+    async fn distribute_phases(&self, record: &Record) -> Result<()> {
         for user in self.users_in(&record.staged) {
             let Some(phase) = record.phase_of(&user.name) else { continue };
             let result = self.ports.credentials.set_phase(&user.principal, phase).await;

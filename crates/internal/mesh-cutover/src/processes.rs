@@ -50,18 +50,36 @@ impl Cutover {
         queue: Option<QueueAccess>,
         expected: usize,
     ) -> Result<Answers> {
-        if !takes_part(&user.principal) {
-            return Ok(Answers::default());
-        }
+        let request = Request { queue, ..self.new_request() };
+        self.collect(user, request, |answers| answers.on_source() >= expected).await
+    }
+
+    /// Like [`ask`](Self::ask), but the processes answer once their appends to the source have ended.
+    /// They start no new ones until they are told that they may read their queue.
+    pub(crate) async fn pause(&self, user: &User, expected: usize) -> Result<()> {
+        let request = Request { pause: true, ..self.new_request() };
+        // Waiting for a process that is reconnecting to the source would prolong the others' pause.
+        self.collect(user, request, |answers| answers.list.len() >= expected).await.map(drop)
+    }
+
+    fn new_request(&self) -> Request {
         // The ID separates this request from earlier ones, and from those of a concurrent `status`.
         let id = self.ports.clock.monotonic().subsec_nanos().into();
         // A process needs two round trips to count its events on the source, and gets one more.
         let extra = *self.source_latency.lock() * 3;
         let extra_ms = extra.as_millis().try_into().unwrap_or(u16::MAX);
-        self.collect(user, Request { id, queue, extra_ms }, expected).await
+        Request { id, queue: None, extra_ms, pause: false }
     }
 
-    async fn collect(&self, user: &User, request: Request, expected: usize) -> Result<Answers> {
+    async fn collect(
+        &self,
+        user: &User,
+        request: Request,
+        is_complete: impl Fn(&Answers) -> bool + Send + Sync,
+    ) -> Result<Answers> {
+        if !takes_part(&user.principal) {
+            return Ok(Answers::default());
+        }
         let connection = self.ports.requests.as_ref();
         let transport = connection.map_err(|error| broker(TARGET)(error.clone()))?.transport();
         let subject = Answer::subject(&user.principal);
@@ -79,7 +97,7 @@ impl Cutover {
 
         let mut answers = Answers { has_listener: true, list: Vec::new() };
         let receive = async {
-            while (answers.list.is_empty() || answers.on_source() < expected)
+            while (answers.list.is_empty() || !is_complete(&answers))
                 && answers.list.len() < MAX_ANSWERS
                 && let Some(next) = messages.next().await
             {

@@ -1,8 +1,8 @@
 //! Returns the mesh to the source.
 //!
 //! After a switch, the source refuses the mesh's users, and the target may have a backlog. A rollback
-//! sends new events to the source again, while the consumers finish that backlog. No connection is
-//! closed, and no step waits for a handler before the source delivers again.
+//! sends new events to the source again, while the consumers finish that backlog. No step waits
+//! for a handler before the source delivers again.
 //!
 //! 1. Record `RollingBack`, and allow writing to the source, so that publishers have a broker after
 //!    step 2. Unordered modules may also read their queues again.
@@ -10,13 +10,17 @@
 //! 3. Let the ordered modules read their queues. Such a module returns to its queue once its consumer
 //!    on the target reports no backlog. NATS confirms an event before its consumers count it, so this
 //!    step first waits until the last events are counted.
-//! 4. Wait until the target is drained, withdraw the target credentials, and record `Idle`.
+//! 4. Give the processes the phase `RollingBack`. This moves the calls.
+//! 5. Wait until the target is drained, withdraw the target credentials, and record `Idle`.
+//!
+//! The source may close a user's connections in steps 1 and 3. In step 1 they are idle. In step 3 they
+//! carry only appends, which pause for that moment, because the calls have not moved yet.
 //!
 //! A restart-only publisher cannot change brokers while it runs. While one still uses the target,
-//! EVENTS stays open and step 3 waits.
+//! EVENTS stays open and steps 3 and 4 wait.
 //!
 //! The journal has `is_returning` set until the traffic has moved. If the command is interrupted before
-//! then, the controller takes steps 1 to 3 by itself.
+//! then, the controller takes steps 1 to 4 by itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -173,14 +177,16 @@ impl Cutover {
             record.closing.clear();
             record.drained.clear();
         }
-        self.save(record).await?;
+        self.write_journal(record).await?;
         let users = survey.users.iter().filter(|seen| seen.restrictions.is_some());
         let changes = all(users.map(|seen| {
             // Only an ordered module has to wait until the target is closed.
             let deny_consume = !seen.may_read() && seen.user.is_ordered && !record.unordered;
             self.restrict(seen.user, Restrictions { deny_append: false, deny_consume })
         }));
-        changes.await.map(drop)
+        changes.await?;
+        // The phase `Unordered` moves the calls, which those changes could have interrupted.
+        self.distribute_phases(record).await
     }
 
     async fn hand_back(&self, record: &mut Record) -> Result<()> {
@@ -282,12 +288,21 @@ impl Cutover {
         let returns = all(survey.users.iter().map(|seen| async move {
             let may_return = events == Events::Closed && seen.restrictions.is_some();
             if may_return && !seen.may_read() {
+                if seen.user.appends {
+                    self.pause(seen.user, seen.answers.list.len()).await?;
+                }
                 self.restrict(seen.user, Restrictions::default()).await?;
             }
             self.ask(seen.user, may_return.then_some(QueueAccess::Allowed), 0).await
         }));
         returns.await?;
-        self.update(record, |record| record.is_returning = false).await?;
+        let is_denied =
+            |seen: &Observation<'_>| seen.restrictions.is_some_and(|it| it.deny_consume);
+        self.update(record, |record| {
+            record.is_returning = false;
+            record.holds_readers = events == Events::Open && survey.users.iter().any(is_denied);
+        })
+        .await?;
         if events == Events::Closed {
             self.report("target-fenced", None, "new events go to the source");
         }

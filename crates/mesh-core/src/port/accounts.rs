@@ -20,7 +20,8 @@ pub trait BrokerAccounts: Send + Sync + fmt::Debug {
 
     /// Sets a user's restrictions. The default value restores the original permissions exactly.
     ///
-    /// An open connection may keep its old permissions until it is [closed](Self::disconnect).
+    /// An open connection may keep its old permissions until it is [closed](Self::disconnect). Other
+    /// brokers close the user's connections on any change, and this then waits briefly for that.
     /// Fails with `NotFound` if the user has no access to the mesh.
     async fn restrict(
         &self,

@@ -12,12 +12,16 @@
 //! a later event there could overtake it. A target that is closed for a rollback looks like one that is
 //! restarting, so the process returns to the source only when the marker is gone or the phase shows a
 //! rollback. Until then, an append retries the target, and fails at its deadline.
+//!
+//! The source may close an ordered module's connections when a rollback lets it read again. An event
+//! that was stored but not yet confirmed would then be sent twice, so the orchestrator first *pauses*
+//! the module's appends.
 
 use std::time::Duration;
 
 use mesh_core::cutover::UserPhase;
 use mesh_core::message::Message;
-use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError};
+use mesh_core::port::{AppendAck, AppendOptions, ErrorKind, Operation, TransportError, timeout};
 
 use super::marker::{CHECK_TIMEOUT, Marker};
 use super::{NO_TARGET, Route, Shared, Side};
@@ -114,12 +118,25 @@ impl Append<'_> {
 
     /// Returns `None` if the source is disconnected or fenced.
     async fn on_source(&self) -> Result<Option<AppendAck>> {
+        timeout(self.shared.clock(), self.remaining() / 2, self.wait_while_paused()).await;
         if self.shared.source.is_disconnected() {
             return Ok(None);
         }
         match self.send_to_source().await {
             Err(error) if error.kind() == ErrorKind::Denied => Ok(None),
             result => result.map(Some),
+        }
+    }
+
+    async fn wait_while_paused(&self) {
+        let clock = self.shared.clock();
+        loop {
+            let changed = self.shared.changed.notified();
+            let pause = self.shared.state.lock().paused_until.saturating_sub(clock.monotonic());
+            if pause.is_zero() {
+                return;
+            }
+            timeout(clock, pause, changed).await;
         }
     }
 

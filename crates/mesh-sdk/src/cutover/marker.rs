@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use mesh_core::cutover::{Answer, Request, marker, takes_part};
+use mesh_core::cutover::{Answer, QueueAccess, Request, marker, takes_part};
 use mesh_core::message::Message;
 use mesh_core::port::{Backlog, ErrorKind, Subscription, TransportError, timeout};
 
@@ -16,6 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long an answer waits for the source. A process that answers too late counts as idle.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The end of a pause that the orchestrator does not end itself, for example because it was killed.
+const MAX_PAUSE: Duration = Duration::from_secs(3);
 
 /// What a process knows about the marker.
 #[derive(Debug, Clone, Copy, Default)]
@@ -62,6 +64,12 @@ impl Shared {
         exists
     }
 
+    fn resume(&self) {
+        if !std::mem::take(&mut self.state.lock().paused_until).is_zero() {
+            self.changed.notify_waiters();
+        }
+    }
+
     /// Applies a request of the orchestrator, and reports what this process still does on the source.
     async fn answer(&self, target: &Side, request: Request) -> Result<(), TransportError> {
         // An ordered consumer must know the direction before it returns to its queue.
@@ -69,14 +77,18 @@ impl Shared {
         if let Some(access) = request.queue {
             self.set_queue_access(access);
         }
+        let source_timeout = SOURCE_TIMEOUT + Duration::from_millis(request.extra_ms.into());
+        if request.pause {
+            self.state.lock().paused_until = self.clock().monotonic() + MAX_PAUSE;
+            timeout(self.clock(), source_timeout, self.source.operations.wait_until_idle()).await;
+        } else if request.queue == Some(QueueAccess::Allowed) {
+            self.resume();
+        }
         let consumer = self.state.lock().consumer.clone();
         let on_source = !self.source.is_disconnected();
         // `None` if the source does not say, which counts as busy.
         let backlog = match consumer.filter(|_| on_source) {
-            Some(consumer) => {
-                let timeout = SOURCE_TIMEOUT + Duration::from_millis(request.extra_ms.into());
-                self.source.backlog(&consumer, timeout).await.ok()
-            }
+            Some(consumer) => self.source.backlog(&consumer, source_timeout).await.ok(),
             None => Some(Backlog { caught_up: false, unsettled: 0 }),
         };
         let unsettled = backlog.and_then(|backlog| u32::try_from(backlog.unsettled).ok());

@@ -20,7 +20,8 @@
 //!   sends its events and calls to the target. A rollback deletes it.
 //! - The *fence* withdraws the process's permissions on the source, so that the source stays empty.
 //!   Appends are denied after the marker is created, and reading is denied once the module's queue is
-//!   drained. A rollback restores both permissions.
+//!   drained. A rollback restores both permissions. The source may close the process's connections on
+//!   each such change, so the orchestrator makes it while they are idle.
 //! - The *phase* arrives in the `.move` file, with the credential for the target. Neither the marker
 //!   nor the fence can be read from a broker that is down, so the phase tells the process whether
 //!   such a broker may hold older events.
@@ -86,7 +87,7 @@ const NO_TARGET: &str = "the mesh has moved to the cutover's target, which is un
 /// | `append` | Uses the target if the marker exists, and otherwise the source. |
 /// | `publish` | Uses the same broker as `append`. Heartbeats go to both. |
 /// | `consume`, `serve`, `subscribe` | Receives from both, and fails only if both fail. An ordered consumer keeps its order, and waits for a broker that may hold older events. |
-/// | `request` | Uses the same broker as `append`, or the other one if that is disconnected or has no responder. |
+/// | `request` | Uses the same broker as `append`, or the other one if that is disconnected or has no responder. In a rollback, it returns to the source only once the fence is lifted. |
 ///
 /// The connection has the source's name, limits, capabilities and deduplication store, and no
 /// administration port. Its state is that of the broker that it prefers, so that an outage of
@@ -130,6 +131,8 @@ struct State {
     /// Why the process cannot receive the orchestrator's requests.
     request_error: Option<TransportError>,
     appends: Appends,
+    /// The monotonic time before which no append starts on the source.
+    paused_until: Duration,
     /// Whether the source lets this process read its event queue.
     queue: QueueAccess,
     /// How often `queue` has changed to `Denied`.
@@ -202,6 +205,7 @@ impl CutoverConnection {
             error: None,
             request_error: None,
             appends: Appends::default(),
+            paused_until: Duration::ZERO,
             queue: QueueAccess::Allowed,
             queue_denials: 0,
             was_denied: false,
@@ -363,7 +367,7 @@ impl Shared {
         state.phase.filter(|_| !matches!(state.route, Route::Target(_)))
     }
 
-    /// Returns whether new events and calls belong on the target, even if that is not connected.
+    /// Returns whether new events belong on the target, even if that is not connected.
     fn prefers_target(&self) -> bool {
         let marker = self.target().and_then(|target| target.marker.lock().exists);
         match self.phase() {
@@ -373,6 +377,14 @@ impl Shared {
             // A target that is down keeps its marker.
             Some(UserPhase::RollingBack | UserPhase::Unordered) => false,
         }
+    }
+
+    /// Returns whether new calls belong on the target.
+    ///
+    /// A rollback deletes the marker before it lifts the last of the fence, which can close the
+    /// connections of a caller or a tool. It changes the phase only afterwards.
+    fn calls_on_target(&self) -> bool {
+        self.prefers_target() || self.phase() == Some(UserPhase::Switched)
     }
 
     /// Returns the preferred broker among those in the route.

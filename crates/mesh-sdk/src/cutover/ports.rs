@@ -270,7 +270,7 @@ impl Requests for Ports {
         };
         let (preferred, other) = match self.0.route() {
             Route::Source(side) | Route::Target(side) => return request(side).await,
-            Route::Both { source, target } if self.0.prefers_target() => (target, source),
+            Route::Both { source, target } if self.0.calls_on_target() => (target, source),
             Route::Both { source, target } => (source, target),
         };
         if preferred.is_disconnected() && !other.is_disconnected() {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 
 mod availability;
+mod disconnecting;
 mod late_count;
 mod outages;
 mod shortcuts;
