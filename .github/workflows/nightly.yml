@@ -47,6 +47,30 @@ jobs:
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends pgbouncer
       - run: cargo xtask test --stage ${{ matrix.stage }}
 
+  newest-rabbitmq:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      MESH_RABBITMQ_SBIN: /opt/rabbitmq/sbin
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/rust
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: tests
+          save-if: false
+      - name: Copy RabbitMQ out of its newest official image
+        # The tests start, kill and cluster their own nodes, so they need the programs themselves.
+        run: |
+          container=$(docker create rabbitmq:latest)
+          for directory in rabbitmq erlang openssl; do
+            sudo docker cp "$container:/opt/$directory" /opt/
+          done
+      - run: cargo xtask test
+      - run: cargo xtask test --stage cutover deployment
+
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -74,7 +74,7 @@ pub enum Change {
         /// The login name.
         user: String,
     },
-    /// An AMQP user whose permissions were changed on the broker gets those of the mesh files again.
+    /// An AMQP user that has other permissions on the broker gets those of the mesh files.
     Reset {
         /// The user.
         user: String,

@@ -13,6 +13,9 @@ const NODE_DOWN: [&str; 4] =
 /// Replaces the text of `UnexpectedEof`, in which rustls suggests a problem with TLS.
 pub(crate) const CLOSED: &str = "the broker closed the connection";
 
+const CHANNEL_LIMIT: &str = "the connection has all the channels that the broker allows, and each \
+    tool needs one; raise RabbitMQ's `channel_max`, or divide the tools among several modules";
+
 /// Converts an error that lapin or the broker reported during `operation`.
 #[cfg_attr(not(feature = "raw"), expect(unreachable_pub))]
 #[must_use]
@@ -26,7 +29,7 @@ pub fn from_lapin(error: &lapin::Error, operation: Operation) -> TransportError 
     let reply = match error.kind() {
         lapin::ErrorKind::ProtocolError(reply) => reply,
         lapin::ErrorKind::ChannelsLimitReached => {
-            return convert(ErrorKind::Broker, &error.to_string()).with_retryable(true);
+            return convert(ErrorKind::Broker, CHANNEL_LIMIT).with_retryable(true);
         }
         lapin::ErrorKind::SerialisationError(_) | lapin::ErrorKind::InvalidProtocolVersion(_) => {
             return convert(ErrorKind::Invalid, &error.to_string());

@@ -15,6 +15,7 @@ pub mod management;
 mod options;
 mod publish;
 mod registry;
+mod release;
 mod request;
 mod sender;
 mod session;

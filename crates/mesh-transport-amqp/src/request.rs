@@ -82,6 +82,8 @@ impl Requester {
                         return Err(no_responders());
                     }
                     Err(error) if error.kind() == ErrorKind::Unavailable => seems_down = true,
+                    // The publish decides whether the call is allowed, on every release alike.
+                    Err(error) if error.kind() == ErrorKind::Denied => {}
                     queue => drop(queue?),
                 }
             }

@@ -5,10 +5,10 @@
 //! module in order and calls the tool of the next. These have further duties:
 //!
 //! - `shop` publishes `echo` events from its handler, and a `slow` and a `flaky` event every second.
-//!   It always has a 3 s call to `stock` in flight.
+//!   It always has a 4 s call to `stock` in flight.
 //! - `stock` has a standby. It retries some `flaky` events for 5 s, and rejects one event at startup
 //!   to leave a dead letter.
-//! - `audit` is unordered and has two replicas. It retries too, and takes 2 s for a `slow` event.
+//! - `audit` is unordered and has two replicas. It retries too, and takes 4 s for a `slow` event.
 //!
 //! Outside the ring, `ledger` only consumes, and `cron` only publishes, when a test asks it to. Each
 //! process has its own deduplication store.

@@ -33,8 +33,8 @@ pub(super) const TRAFFIC_FILE: &str = "traffic";
 /// The idle publisher deletes this file and publishes one event.
 pub(super) const PING_FILE: &str = "ping";
 
-const SLOW_HANDLER: Duration = Duration::from_secs(2);
-const SLOW_CALL: Duration = Duration::from_secs(3);
+const SLOW_HANDLER: Duration = Duration::from_secs(4);
+const SLOW_CALL: Duration = Duration::from_secs(4);
 /// One second, in the unit of [`now`].
 const SECOND: u64 = 1_000_000;
 

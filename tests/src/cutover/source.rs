@@ -2,8 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use mesh_transport_amqp::management::Release;
+
 use super::Predecessor;
-use crate::servers::rabbit::{ExternalBroker, Management, RabbitConfig, RabbitServer};
+use crate::servers::rabbit::{
+    ExternalBroker, Management, RabbitConfig, RabbitServer, Rules, RulesProxy,
+};
 use crate::servers::{Certificate, Port, Proxy};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,7 +18,8 @@ pub enum SourceKind {
     Proxied,
     /// Three private nodes. Clients use the first, and the last holds the classic queues.
     Cluster,
-    /// The broker in `MESH_TEST_AMQP_URL` if that is set, and otherwise a private node.
+    /// The broker in `MESH_TEST_AMQP_URL` if that is set, and otherwise a private node with the rules
+    /// of the newest release.
     FromEnvironment,
 }
 
@@ -29,6 +34,7 @@ pub struct Source {
     pub(super) url: String,
     pub(super) fingerprint: String,
     _external: Option<ExternalBroker>,
+    _rules: Option<RulesProxy>,
 }
 
 impl Source {
@@ -54,16 +60,24 @@ impl Source {
             SourceKind::Proxied => Some(Proxy::start(nodes[0].address()).await.unwrap()),
             _ => None,
         };
-        let address = proxy.as_ref().map_or(nodes[0].address(), Proxy::address);
+        let mut address = proxy.as_ref().map_or(nodes[0].address(), Proxy::address);
+        let mut management = nodes[0].management().clone();
+        let mut rules = None;
+        let release = Release::parse(&nodes[0].version()).unwrap();
+        if kind == SourceKind::FromEnvironment && !release.disconnects_on_permission_change() {
+            let proxy = rules.insert(RulesProxy::start(&nodes[0], Rules::NEWEST).await.unwrap());
+            (address, management) = (proxy.address, proxy.management.clone());
+        }
         Self {
             predecessor: Predecessor::connect(port.address()).await,
-            management: nodes[0].management().clone(),
+            management,
             other_users: nodes[0].management().names("users").await.unwrap(),
             url: format!("amqps://{address}/mesh"),
             fingerprint: nodes[0].fingerprint(),
             nodes,
             proxy,
             _external: None,
+            _rules: rules,
         }
     }
 
@@ -81,6 +95,7 @@ impl Source {
             nodes: Vec::new(),
             proxy: None,
             _external: Some(broker),
+            _rules: None,
         }
     }
 }

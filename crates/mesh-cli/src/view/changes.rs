@@ -64,11 +64,9 @@ pub(crate) fn write_change(
             "take over",
             format!("{user}: same password, permissions from the mesh files"),
         ),
-        Change::Reset { user } => (
-            WARNING,
-            "reset",
-            format!("the permissions of {user}, which were changed on the broker"),
-        ),
+        Change::Reset { user } => {
+            (WARNING, "reset", format!("the permissions of {user}, which differ on the broker"))
+        }
         Change::Bind { queue, key } => (STRONG, "bind", format!("{queue} to {key}")),
         Change::Unbind { queue, key, .. } if is_approved => (
             STRONG,

@@ -34,6 +34,7 @@ use tokio::time::Instant;
 use super::channel::{ConsumerChannel, Start, take_buffered};
 use super::{CONSUME, Consumer, State};
 use crate::counts::reported;
+use crate::release::Release;
 use crate::session::Session;
 
 /// The number of consumers at which an older broker's queue gets no more. If nine processes all
@@ -80,7 +81,8 @@ impl Consumer {
         session: &Session,
         deadline: Instant,
     ) -> Result<bool, TransportError> {
-        if session.consuming.broker.as_deref().is_some_and(allows_many_consumers) {
+        let release = session.consuming.broker.as_deref().and_then(Release::of_broker);
+        if release.is_some_and(Release::allows_many_consumers) {
             return Ok(true);
         }
         let Some(queue) = self.reference.amqp_queues().into_iter().next() else { return Ok(true) };
@@ -141,27 +143,5 @@ impl Consumer {
         current.fetched.make_contiguous().sort_unstable_by_key(|delivery| delivery.delivery_tag);
         current.sources.push(new);
         Ok(())
-    }
-}
-
-/// Returns whether `broker`, a product name and version, is RabbitMQ 4.2 or newer. The fix was also
-/// intended for 4.1, on which it has not been tested.
-fn allows_many_consumers(broker: &str) -> bool {
-    let Some(version) = broker.strip_prefix("RabbitMQ ") else { return false };
-    version.split('.').map_while(|part| part.parse::<u32>().ok()).ge([4, 2])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_rabbitmq_4_2_or_newer_allows_many_consumers() {
-        for broker in ["RabbitMQ 4.2.0", "RabbitMQ 4.10.1-rc.1", "RabbitMQ 5.0.0"] {
-            assert!(allows_many_consumers(broker), "{broker}");
-        }
-        for broker in ["RabbitMQ 3.13.7", "RabbitMQ 4.1.8", "RabbitMQ x", "RabbitMQ", "Other 9.0"] {
-            assert!(!allows_many_consumers(broker), "{broker}");
-        }
     }
 }

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::error::CLOSED;
+use crate::error::{CLOSED, sanitize};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout of a `POST`, because an import declares every queue before it returns.
@@ -161,9 +161,11 @@ impl Http {
                 return Ok(status.is_success().then_some(body));
             }
             let body: Value = json::from_slice(&body).unwrap_or_default();
-            let reason = body["reason"].as_str();
-            let detail =
-                reason.map_or(format!("HTTP {status}"), |it| format!("HTTP {status}, {it:?}"));
+            // A reason can quote a whole pattern as a list of numbers.
+            let reason = body["reason"].as_str().map(sanitize);
+            let detail = reason
+                .as_ref()
+                .map_or(format!("HTTP {status}"), |it| format!("HTTP {status}, {it:?}"));
             let denied = |check| {
                 let hint = format!("check {check}, and that the user has the `administrator` tag");
                 self.error(ErrorKind::Denied, format!("{detail}: {hint}"))

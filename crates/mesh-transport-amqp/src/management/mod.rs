@@ -2,12 +2,14 @@
 
 mod http;
 mod pattern;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::identity::Principal;
 use mesh_core::port::{
     Activity, Binding, BrokerAccounts, ErrorKind, Inventory, Processes, Publisher, QueueInfo,
@@ -20,6 +22,8 @@ use serde_json::{Value, json};
 
 use self::http::Http;
 use self::pattern::{Exclusion, may_match};
+pub use self::probe::{Probe, probe};
+pub use crate::release::Release;
 
 const EVENTS: &str = AmqpExchange::Events.as_str();
 /// An upper bound for the time until the broker lists a new connection, which is about 2 ms.
@@ -28,6 +32,8 @@ const TRACKING_DELAY: Duration = Duration::from_millis(50);
 const CLOSE_POLLS: u32 = 20;
 /// How often to repeat a failed request that has left some of its connections open.
 const CLOSE_RETRIES: u32 = 5;
+/// The maximum number of concurrent requests.
+const CONCURRENCY: usize = 16;
 /// Selects the broker's current state instead of its statistics, which lag by several seconds.
 const CURRENT: Option<&str> = Some("disable_stats=true");
 
@@ -239,7 +245,7 @@ impl ManagementApi {
         Ok(limits.iter().find_map(|row| row["value"]["max-connections"].as_u64()))
     }
 
-    /// Returns the user of each connection to the virtual host.
+    /// Returns the user of each connection to the virtual host. The list can be several seconds old.
     ///
     /// # Errors
     /// The errors of [`definitions`](Self::definitions).
@@ -351,22 +357,33 @@ impl ManagementApi {
         let users: Vec<Permissions> = self.list(&["vhosts", &self.vhost, "permissions"]).await?;
         let topics: Vec<Permissions> =
             self.list(&["vhosts", &self.vhost, "topic-permissions"]).await?;
-        let connections: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
         let administrator: Value = self.http.get(&["whoami"], None).await?;
-        let mut publishers = Vec::new();
+        let mut checks = Vec::new();
         for Permissions { user, write, .. } in users {
-            let connected = connections.iter().any(|c| c.user == user && c.vhost == self.vhost);
             // Without a topic permission, a user may publish with any routing key.
             let has_no_key = topics.iter().any(|topic| {
                 (topic.user == user && topic.exchange.as_deref() == Some(EVENTS))
                     && matches!(topic.write.as_str(), "" | "^$")
             });
-            let is_exempt = administrator["name"] == user && !connected;
-            if may_match(&write, EVENTS) && !has_no_key && !is_exempt {
-                publishers.push(Publisher { user, connected });
+            if may_match(&write, EVENTS) && !has_no_key {
+                checks.push(async move {
+                    let connected = !self.connections_of(&user).await?.is_empty();
+                    Ok::<_, TransportError>(Publisher { user, connected })
+                });
             }
         }
+        let mut publishers: Vec<_> =
+            stream::iter(checks).buffered(CONCURRENCY).try_collect().await?;
+        publishers
+            .retain(|publisher| publisher.connected || administrator["name"] != publisher.user);
         Ok(publishers)
+    }
+
+    /// Returns the names of a user's connections. Unlike this list, that of all connections lags by
+    /// several seconds on recent releases.
+    async fn connections_of(&self, user: &str) -> Result<Vec<String>, TransportError> {
+        let all: Vec<Connection> = self.http.get(&["connections", "username", user], None).await?;
+        Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
     }
 }
 
@@ -402,7 +419,14 @@ impl BrokerAccounts for ManagementApi {
             return Ok(());
         }
         let body = json!({ "configure": current.configure, "write": write, "read": read });
+        let release = Release::of_broker(&broker(&self.http.get(&["overview"], CURRENT).await?));
+        let will_close = release.is_some_and(Release::disconnects_on_permission_change);
+        let closing = if will_close { self.connections(user).await? } else { Vec::new() };
         self.http.put(&["permissions", &self.vhost, &name], &body).await?;
+        // The broker responds before it closes them. A frozen client takes longer than this waits.
+        if !closing.is_empty() {
+            self.wait_until_closed(user, &closing).await?;
+        }
         // Every connection that has cached the old permissions must be listed from now on.
         if restrictions != Restrictions::default() {
             tokio::time::sleep(TRACKING_DELAY).await;
@@ -411,9 +435,7 @@ impl BrokerAccounts for ManagementApi {
     }
 
     async fn connections(&self, user: &Principal) -> Result<Vec<String>, TransportError> {
-        let all: Vec<Connection> =
-            self.http.get(&["connections", "username", &self.user_name(user)], None).await?;
-        Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
+        self.connections_of(&self.user_name(user)).await
     }
 
     /// Closes by user, because closing by name fails until a connection appears in the statistics.
@@ -494,8 +516,7 @@ impl BrokerAccounts for ManagementApi {
             })
             .filter(|row| is_mesh(&row.source) || (row.to_exchange && is_mesh(&row.destination)));
         let overview: Value = self.http.get(&["overview"], None).await?;
-        let version = overview.get("lavinmq_version").unwrap_or(&overview["product_version"]);
-        let broker = format!("{} {}", text(&overview["product_name"]), text(version));
+        let broker = broker(&overview);
         let lacks_statistics = overview["disable_stats"] == true;
         Ok(Inventory { broker, publishers, bindings: bindings.collect(), lacks_statistics })
     }
@@ -535,6 +556,12 @@ fn exclusions(user: &str) -> (Exclusion, Exclusion) {
     // otherwise match.
     let append = Exclusion::new(&[EVENTS, "amq.default", ""]);
     (append, Exclusion::new(&[&format!("{user}.events"), ""]))
+}
+
+/// Returns the product name and version in the broker's overview.
+fn broker(overview: &Value) -> String {
+    let version = overview.get("lavinmq_version").unwrap_or(&overview["product_version"]);
+    format!("{} {}", text(&overview["product_name"]), text(version))
 }
 
 fn text(value: &Value) -> String {

@@ -21,7 +21,7 @@ pub(super) const ADMINISTRATOR: &str = "mesh-test";
 /// [`ServerError::Status`].
 #[derive(Clone)]
 pub struct Management {
-    address: SocketAddr,
+    pub(super) address: SocketAddr,
     user: String,
     pub(super) password: String,
 }
@@ -33,6 +33,11 @@ impl Management {
 
     pub(super) fn with_login(address: SocketAddr, user: String, password: String) -> Self {
         Self { address, user, password }
+    }
+
+    /// Returns the same login for another address, such as a proxy's.
+    pub(super) fn at(&self, address: SocketAddr) -> Self {
+        Self { address, ..self.clone() }
     }
 
     /// Returns the URL of the API, with the administrator's login.

@@ -8,6 +8,7 @@ mod hosts;
 mod management;
 mod paths;
 mod plugins;
+mod rules;
 mod server;
 mod users;
 
@@ -18,4 +19,5 @@ pub(crate) use external::ExternalBroker;
 pub use hosts::VirtualHost;
 pub use management::Management;
 pub use mesh_policy::compose::rabbit::DeclarePolicy;
+pub use rules::{Rules, RulesProxy};
 pub use server::{MemberChange, RabbitServer, SHARED_NODE_VARIABLE, shared};

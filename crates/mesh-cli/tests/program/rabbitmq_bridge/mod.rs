@@ -360,7 +360,7 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#]);
     let bridge = bridge.waiting_for("ACCESS_REFUSED");
     fixture.pika(&json!(["queue_delete", UNCONVERTED]));
-    fixture.hosts[0].account(&account("^amq\\.default$")).await.unwrap();
+    fixture.hosts[0].account(&account(r"^(amq\.default|)$")).await.unwrap();
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
     fixture.pika(&json!(["publish", "orders", "a", "?", full_frame]));

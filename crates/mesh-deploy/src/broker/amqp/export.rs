@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh_admin::secrets::{SecretStore, State, StoredVerifier};
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_transport_amqp::management::Release;
 use serde_json::Value;
 
 use super::Amqp;
@@ -24,6 +25,19 @@ pub(crate) struct Export {
 impl Export {
     pub(super) fn is_lavinmq(&self) -> bool {
         self.json["lavinmq_version"].is_string()
+    }
+
+    /// Returns `None` unless the broker is RabbitMQ.
+    pub(super) fn release(&self) -> Option<Release> {
+        Release::parse(self.json["rabbitmq_version"].as_str()?)
+    }
+
+    pub(super) fn max_pattern_bytes(&self) -> Option<usize> {
+        self.release()?.max_pattern_bytes()
+    }
+
+    pub(super) fn disconnects_on_permission_change(&self) -> bool {
+        self.release().is_some_and(Release::disconnects_on_permission_change)
     }
 
     /// Returns `definitions` in the form that this broker needs.

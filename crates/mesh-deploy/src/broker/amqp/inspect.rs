@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::export::Export;
 use super::management::{Management, api_error};
-use super::{Amqp, LAVINMQ_HINT, LAVINMQ_WARNING, placement, policies, queues};
+use super::{Amqp, LAVINMQ_HINT, LAVINMQ_WARNING, limits, placement, policies, probe, queues};
 use crate::broker::health::{ConnectionLimit, Inspection, Scope, connections_alarm};
 use crate::change::Change;
 use crate::connect;
@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::project::BrokerKind;
 
 /// How long an optional check waits for the management API.
-const API_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const API_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks the nodes and the number of connections. [`queues()`] reports an API that does not answer.
 pub(super) async fn nodes(amqp: &Amqp) -> Vec<Alarm> {
@@ -103,7 +103,11 @@ async fn through_management(
     check_dead_letter_exchanges(amqp, &management, &mut status.alarms).await?;
 
     let export = management.export().await?;
-    status.alarms.extend(access_alarms(amqp, &export)?);
+    status.alarms.extend(login_alarms(amqp, &export)?);
+    // A cutover changes the permissions.
+    if !amqp.context.project.cutover_phase()?.is_active() {
+        check_permissions(amqp, &export, status).await?;
+    }
     status.alarms.extend(policies::alarms(&export.adapt(amqp.layout()?), &export));
     if export.is_lavinmq()
         && let Ok(reader) = "controller".parse()
@@ -168,8 +172,8 @@ fn overflow_alarm(dead: &QueueInfo) -> Option<Alarm> {
     ))
 }
 
-/// Checks that RabbitMQ admits exactly the active users, with their secrets and their permissions.
-fn access_alarms(amqp: &Amqp, export: &Export) -> Result<Vec<Alarm>> {
+/// Checks that RabbitMQ admits exactly the active users, with their secrets.
+fn login_alarms(amqp: &Amqp, export: &Export) -> Result<Vec<Alarm>> {
     let mut alarms = Vec::new();
     for login in export.rows("permissions").filter_map(|row| row["user"].as_str()) {
         let Some(record) = amqp.context.secret(login)? else { continue };
@@ -185,18 +189,26 @@ fn access_alarms(amqp: &Amqp, export: &Export) -> Result<Vec<Alarm>> {
             alarms.push(Alarm::new(Kind::Configuration, message, hint));
         }
     }
-    // A cutover changes the permissions.
-    if amqp.context.project.cutover_phase()?.is_active() {
-        return Ok(alarms);
-    }
-    for user in export.drifted_users(amqp)? {
-        alarms.push(Alarm::new(
-            Kind::Configuration,
-            format!("the permissions of {user} differ from the mesh files"),
-            "run `mesh apply`",
-        ));
-    }
     Ok(alarms)
+}
+
+/// Checks that the users have the permissions of the mesh files, and that those are enough.
+async fn check_permissions(
+    amqp: &Amqp,
+    export: &Export,
+    status: &mut genesis::Status,
+) -> Result<()> {
+    if let Err(error) = limits::check_release(export.release()) {
+        status.alarms.push(Alarm::new(Kind::Server, error.message, error.hint));
+        return Ok(());
+    }
+    let drifted = export.drifted_users(amqp)?;
+    for user in &drifted {
+        let message = format!("the permissions of {user} differ from the mesh files");
+        status.alarms.push(Alarm::new(Kind::Configuration, message, "run `mesh apply`"));
+    }
+    probe::check(amqp, &drifted, status).await;
+    Ok(())
 }
 
 impl Amqp {

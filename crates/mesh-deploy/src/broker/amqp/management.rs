@@ -18,10 +18,10 @@ use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_cutover::{FileJournal, Phase};
 use mesh_policy::compose::rabbit::Definitions;
 use mesh_transport_amqp::management::ManagementApi;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::export::{CHANGE_PATTERN, CHANGE_POLICY, Export};
-use super::{Amqp, placement};
+use super::{Amqp, import, limits, placement};
 use crate::broker::activation::Activation;
 use crate::broker::config::Config;
 use crate::broker::context::{Account, Context};
@@ -30,9 +30,6 @@ use crate::broker::interface::Broker as _;
 use crate::broker::issued;
 use crate::error::{Error, Result, error_chain};
 use crate::project::{BrokerKind, now};
-
-/// The sections that are verified after an import. An existing queue keeps its arguments.
-const VERIFIED: [&str; 5] = ["users", "permissions", "topic_permissions", "policies", "bindings"];
 
 /// A client of the management API, for one mesh.
 pub(crate) struct Management<'a> {
@@ -335,14 +332,12 @@ impl<'a> Management<'a> {
         let nodes = self.api.nodes().await.map_err(api_error)?;
         let legacy = self.amqp.context.files.file().legacy_modules();
         let definitions = placement::choose_types(definitions, &before, &nodes, &legacy);
-        if !definitions.missing_in(&before.json, &Definitions::sections()).is_empty() {
+        let changes = definitions.difference(&before.json);
+        if !changes.is_empty() {
+            limits::check_patterns(&changes, before.max_pattern_bytes())?;
             self.record_change(&before).await?;
             placement::spread_replies(&self.api, &definitions, &before, &nodes).await;
-            let Import { document, permissions } = Import::new(&definitions, &before);
-            self.api.import(&document).await.map_err(api_error)?;
-            for row in &permissions {
-                self.api.set_permissions(row).await.map_err(api_error)?;
-            }
+            import::run(self, &definitions, &before).await?;
         }
         // A rotation reactivates a revoked user, who is then in the definitions.
         let is_wanted =
@@ -351,15 +346,8 @@ impl<'a> Management<'a> {
             store.inactive().filter(|it| before.has_access(it.as_str()) && !is_wanted(it.as_str()));
         let unwanted: BTreeSet<_> = unwanted.cloned().collect();
         self.remove_users(&unwanted).await?;
-
-        // A partial import reports success.
-        match definitions.missing_in(&self.export().await?.json, &VERIFIED).first() {
-            Some(row) => Err(Error::unavailable(
-                format!("the broker did not import {row}"),
-                "check the broker's log",
-            )),
-            None => Ok(Activation::Live),
-        }
+        import::verify(&definitions, &self.export().await?)?;
+        Ok(Activation::Live)
     }
 
     /// Ends the access of users, including their open connections.
@@ -394,40 +382,6 @@ impl<'a> Management<'a> {
     }
 }
 
-/// The requests that give a broker the mesh's definitions.
-struct Import {
-    document: Value,
-    /// The rows of `permissions` that are set one by one after the import.
-    permissions: Vec<Value>,
-}
-
-impl Import {
-    /// On LavinMQ, importing a user detaches its open connections from all later permission changes,
-    /// and erases its permissions. So a user is imported there only if it has a new password.
-    fn new(definitions: &Definitions, existing: &Export) -> Self {
-        let mut document = keep_tags(definitions, existing);
-        if !existing.is_lavinmq() {
-            return Self { document, permissions: Vec::new() };
-        }
-        let mut users = document["users"].as_array().cloned().unwrap_or_default();
-        users.retain(|user| {
-            let old = user["name"].as_str().and_then(|login| existing.user(login));
-            old.is_none_or(|old| old["password_hash"] != user["password_hash"])
-        });
-        let is_imported = |row: &Value| users.iter().any(|user| user["name"] == row["user"]);
-        let (mut imported, mut permissions): (Vec<_>, Vec<_>) =
-            definitions.rows("permissions").iter().cloned().partition(is_imported);
-        permissions.retain(|row| !existing.rows("permissions").any(|old| old == row));
-
-        let old_rows = existing.json["permissions"].as_array().into_iter().flatten();
-        let elsewhere = old_rows.filter(|row| row["vhost"] != existing.vhost && is_imported(row));
-        imported.extend(elsewhere.cloned());
-        document["permissions"] = imported.into();
-        document["users"] = users.into();
-        Self { document, permissions }
-    }
-}
-
 /// Keeps an import from lifting a cutover's fences. A user with access keeps the permissions that it
 /// has, and any other gets `fences` in the request that creates it, so it is never without them.
 fn keep_fences(
@@ -443,60 +397,9 @@ fn keep_fences(
     })
 }
 
-/// Returns the document to import. A user that was taken over keeps its management tags, because it
-/// may be the administrator.
-fn keep_tags(definitions: &Definitions, existing: &Export) -> Value {
-    let mut json = definitions.to_json();
-    for row in json["users"].as_array_mut().into_iter().flatten() {
-        if let Some(user) = row["name"].as_str().and_then(|login| existing.user(login)) {
-            row["tags"] = user["tags"].clone();
-        }
-    }
-    json
-}
-
 #[expect(clippy::needless_pass_by_value, reason = "passed to `map_err`")]
 pub(super) fn api_error(error: TransportError) -> Error {
     let hint = "check that the broker is running, and .mesh/management.json, which also needs a \
         \"fingerprint\" or a \"ca\" unless the system trusts the certificate";
     Error::unavailable(error_chain(&error), hint)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a recorded import, and what LavinMQ exported afterwards.
-    fn recorded() -> (Definitions, Export) {
-        let read = |name| -> Value {
-            let path = format!("../../tests/fixtures/lavinmq-2.9.1/definitions-{name}.json");
-            mesh_core::json::from_slice(&fs::read(path).unwrap()).unwrap()
-        };
-        let definitions = Definitions::parse(&read("post")["request"].to_string()).unwrap();
-        (definitions, Export { json: read("get")["body"].take(), vhost: "mesh".to_owned() })
-    }
-
-    #[test]
-    fn topic_permissions_are_verified_except_on_lavinmq() {
-        let (definitions, mut export) = recorded();
-        assert_eq!(export.adapt(definitions.clone()).missing_in(&export.json, &VERIFIED), [""; 0]);
-        export.json["lavinmq_version"].take();
-        assert_eq!(export.adapt(definitions).missing_in(&export.json, &VERIFIED).len(), 4);
-    }
-
-    #[test]
-    fn lavinmq_imports_only_users_with_a_new_password() {
-        let (definitions, mut export) = recorded();
-        // `host.n1` has an old password and another virtual host, and `n1.shop` old permissions.
-        export.json["users"][1]["password_hash"] = json!("old");
-        export.json["permissions"][0]["user"] = json!("host.n1");
-        export.json["permissions"][3]["write"] = json!("");
-        let Import { document, permissions } = Import::new(&definitions, &export);
-        let column = |rows: &Value, field: &str| {
-            Vec::from_iter(rows.as_array().unwrap().iter().map(|row| row[field].clone()))
-        };
-        assert_eq!(column(&document["users"], "name"), ["host.n1"]);
-        assert_eq!(column(&document["permissions"], "vhost"), ["mesh", "/"]);
-        assert_eq!(column(&permissions.into(), "user"), ["n1.shop"]);
-    }
 }

@@ -1,14 +1,17 @@
 //! A virtual host on RabbitMQ or LavinMQ.
 //!
-//! Everything here goes through the [`management`] API. [`plan`] compares the mesh files with the
+//! Every change goes through the [`management`] API. [`plan`] compares the mesh files with the
 //! broker's [`export`], [`update`] applies them, and [`inspect`] finds the alarms.
 
 mod export;
+mod import;
 mod inspect;
+mod limits;
 mod management;
 mod placement;
 mod plan;
 mod policies;
+mod probe;
 mod queues;
 mod update;
 
@@ -20,6 +23,7 @@ use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::name::UserName;
 use mesh_manifest::AmqpBroker;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_transport_amqp::management::Release;
 
 pub(crate) use self::export::Export;
 use self::management::Management;
@@ -121,7 +125,10 @@ impl Broker for Amqp {
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {
-        Ok(Config::new(&self.context, store, &[])?.amqp_definitions(self.vhost())?.render())
+        let definitions = Config::new(&self.context, store, &[])?.amqp_definitions(self.vhost())?;
+        // An import that stops at such a pattern would leave its user without topic permissions.
+        limits::check_patterns(&definitions, Some(Release::MAX_PATTERN_BYTES))?;
+        Ok(definitions.render())
     }
 
     async fn inspect_servers(&self, traffic: Traffic, inspection: &mut Inspection) -> Result<()> {

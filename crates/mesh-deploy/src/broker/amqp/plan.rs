@@ -1,10 +1,13 @@
 //! Compares the mesh files with the virtual host.
 
+use std::collections::BTreeSet;
+
 use mesh_admin::secrets::SecretStore;
 use mesh_core::port::Connection;
+use mesh_policy::compose::rabbit::Definitions;
 
 use super::export::Export;
-use super::{Amqp, policies, queues};
+use super::{Amqp, limits, policies, queues};
 use crate::broker::interface::{Broker, Review};
 use crate::broker::order;
 use crate::change::Change;
@@ -21,8 +24,13 @@ pub(super) async fn compare(old: Option<&Amqp>, new: &Amqp, store: &SecretStore)
     if on_same_vhost.is_none() {
         management.check_vacant(&export)?;
     }
-    let harmful = policies::alarms(&export.adapt(new.layout()?), &export);
-    let notes = harmful.iter().map(|it| format!("{}; {}", it.message, it.hint)).collect();
+    let layout = export.adapt(new.layout()?);
+    limits::check_release(export.release())?;
+    let spared = layout.clone().sparing(&export.foreign_queues(&layout));
+    limits::check_patterns(&spared, export.max_pattern_bytes())?;
+    let harmful = policies::alarms(&layout, &export);
+    let mut notes = Vec::from_iter(harmful.iter().map(|it| format!("{}; {}", it.message, it.hint)));
+    notes.extend(reconnection_note(&layout, &export));
     queues::check_standalone(new, &export, store)?;
 
     let takeovers = management.takeovers(&export, store).await?.into_iter();
@@ -48,6 +56,21 @@ pub(super) async fn compare(old: Option<&Amqp>, new: &Amqp, store: &SecretStore)
     }
     changes.extend(queue_changes?);
     Ok(Review { changes, notes })
+}
+
+/// Names the users whose connections the broker will close.
+fn reconnection_note(layout: &Definitions, export: &Export) -> Option<String> {
+    let changes = layout.difference(&export.json);
+    let rows = changes.rows("permissions").iter().chain(changes.rows("topic_permissions"));
+    let mut users = BTreeSet::from_iter(rows.filter_map(|row| row["user"].as_str()));
+    users.retain(|user| export.has_access(user));
+    (export.disconnects_on_permission_change() && !users.is_empty()).then(|| {
+        format!(
+            "RabbitMQ closes the connections of a user whose permissions change, so these reconnect: \
+             {}; their running calls can fail, and their running handlers can be repeated",
+            queues::abbreviate(users)
+        )
+    })
 }
 
 async fn compare_queues(

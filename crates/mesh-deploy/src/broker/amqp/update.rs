@@ -48,14 +48,13 @@ impl<'a> Update<'a> {
     }
 
     pub(crate) async fn remove(&self) -> Result<()> {
-        self.remove_bindings().await?;
-        // An open channel would keep the permissions that were reset.
-        for account in self.new.context.accounts() {
-            if self.changes.contains(&Change::Reset { user: account.name }) {
-                self.management.disconnect(&account.principal).await?;
-            }
+        let export = self.remove_bindings().await?;
+        self.remove_obsolete_queues().await?;
+        // Closing their new connections too would interrupt these users twice.
+        if export.disconnects_on_permission_change() {
+            return Ok(());
         }
-        self.remove_old_access().await
+        self.disconnect_narrowed_users().await
     }
 
     /// Gives a new mesh the ID by which services that ran with a URL find their deduplication stores.
@@ -102,8 +101,8 @@ impl<'a> Update<'a> {
         Ok(())
     }
 
-    /// Removes the approved bindings, and reads the definitions back to confirm that.
-    async fn remove_bindings(&self) -> Result<()> {
+    /// Removes the approved bindings, and returns the definitions that confirm it.
+    async fn remove_bindings(&self) -> Result<Export> {
         let mut unbound = self.changes.clone();
         unbound.retain(|change| matches!(change, Change::Unbind { .. }));
         for change in &unbound {
@@ -119,18 +118,28 @@ impl<'a> Update<'a> {
                 "check the broker's log",
             ));
         }
+        Ok(export)
+    }
+
+    /// Deletes the queues of removed tools and callers.
+    async fn remove_obsolete_queues(&self) -> Result<()> {
+        let Some(old) = self.old else { return Ok(()) };
+        for queue in queues::obsolete(&old.layout()?, &self.new.layout()?) {
+            self.management.api.delete_queue(&queue).await.map_err(api_error)?;
+        }
         Ok(())
     }
 
-    /// Deletes the queues of removed tools and callers, and disconnects the users that have lost a
-    /// permission, because an open channel would keep it.
-    async fn remove_old_access(&self) -> Result<()> {
+    /// Disconnects the users that may have lost a permission, because an open channel would keep it.
+    async fn disconnect_narrowed_users(&self) -> Result<()> {
+        for account in self.new.context.accounts() {
+            if self.changes.contains(&Change::Reset { user: account.name }) {
+                self.management.disconnect(&account.principal).await?;
+            }
+        }
         let Some(old) = self.old else { return Ok(()) };
         let before = old.layout()?;
         let after = self.new.layout()?;
-        for queue in queues::obsolete(&before, &after) {
-            self.management.api.delete_queue(&queue).await.map_err(api_error)?;
-        }
         let composition = self.new.context.files.composition();
         // A user has lost a permission if going back to the old files would widen it.
         let reversed = Diff::new(composition, old.context.files.composition());

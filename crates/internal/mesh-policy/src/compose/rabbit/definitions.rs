@@ -4,7 +4,7 @@ use std::fmt;
 use mesh_core::topology::{AmqpArgument, AmqpExchange};
 use serde_json::{Map, Value, json};
 
-use super::permissions::escape_regex;
+use super::pattern::{Alternation, escape_regex};
 use super::{DefinitionsError, PasswordHash, UserPermissions};
 
 /// The sections of a definitions file, each with the fields that identify a row in it.
@@ -188,7 +188,9 @@ impl Definitions {
     /// Keeps the policies away from these queues of other applications.
     #[must_use]
     pub fn sparing(mut self, queues: &[&str]) -> Self {
-        let names = Vec::from_iter(queues.iter().map(|queue| escape_regex(queue))).join("|");
+        let mut names = Alternation::default();
+        queues.iter().for_each(|queue| names.add(escape_regex(queue)));
+        let names = names.to_list();
         for policy in
             self.sections.get_mut("policies").filter(|_| !queues.is_empty()).into_iter().flatten()
         {
@@ -321,22 +323,40 @@ impl Definitions {
     /// check this after each import.
     #[must_use]
     pub fn missing_in(&self, exported: &Value, sections: &[&str]) -> Vec<String> {
-        let mut missing = Vec::new();
+        let missing = self.difference(exported);
+        let mut names = Vec::new();
         for (section, fields) in SECTIONS.iter().filter(|(name, _)| sections.contains(name)) {
+            let name = |row| format!("{section} {}", row_id(row, fields));
+            names.extend(missing.rows(section).iter().map(name));
+        }
+        names
+    }
+
+    /// Returns the rows that are missing from, or different in, the definitions that RabbitMQ
+    /// exported.
+    #[must_use]
+    pub fn difference(&self, exported: &Value) -> Self {
+        let mut missing = Self::new();
+        for (section, fields) in SECTIONS {
             let exported_rows = exported[section].as_array().map_or(&[][..], Vec::as_slice);
             let mut rows_by_id: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
             for row in exported_rows {
                 rows_by_id.entry(row_id(row, fields)).or_default().push(row);
             }
             for row in self.rows(section) {
-                let id = row_id(row, fields);
-                let rows = rows_by_id.get(&id).map_or(&[][..], Vec::as_slice);
+                let rows = rows_by_id.get(&row_id(row, fields)).map_or(&[][..], Vec::as_slice);
                 if !rows.iter().any(|other| row_matches(section, other, row)) {
-                    missing.push(format!("{section} {id}"));
+                    missing = missing.push(section, row.clone());
                 }
             }
         }
         missing
+    }
+
+    /// Returns whether there are no rows.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.sections.values().all(Vec::is_empty)
     }
 }
 
@@ -353,6 +373,8 @@ fn row_matches(section: &str, actual: &Value, expected: &Value) -> bool {
     match section {
         "users" => same("name") && same("password_hash"),
         "vhosts" => same("name"),
+        // RabbitMQ 4.4 does not export `internal`.
+        "exchanges" => ["type", "durable", "auto_delete", "arguments"].into_iter().all(same),
         "queues" => expected.as_object().is_some_and(|fields| {
             fields.keys().all(|field| match field.as_str() {
                 "arguments" => queue_arguments(actual) == queue_arguments(expected),

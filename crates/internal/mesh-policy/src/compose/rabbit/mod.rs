@@ -37,6 +37,7 @@
 mod definitions;
 mod error;
 mod hash;
+mod pattern;
 mod permissions;
 mod vhost;
 

@@ -1,6 +1,6 @@
 //! Translation of subject permissions into RabbitMQ permission patterns.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use mesh_core::credential::LegacyModules;
 use mesh_core::event::EventPattern;
@@ -10,6 +10,8 @@ use mesh_core::permissions::{Permissions, Rule, Rules};
 use mesh_core::subject::Filter;
 use mesh_core::topology::{AmqpExchange, AmqpQueue, ConsumerRef, Inbox, StreamName};
 use mesh_manifest::Mesh;
+
+use super::pattern::{Alternation, escape_regex, key_pattern};
 
 #[cfg(test)]
 mod tests;
@@ -79,7 +81,7 @@ pub enum DeclarePolicy {
 pub struct UserPermissions {
     /// The queues and exchanges that the user may declare and delete.
     pub configure: String,
-    /// The exchanges that the user may publish to.
+    /// The exchanges that the user may publish to, and the queues of the tools that it may call.
     pub write: String,
     /// The queues that the user may consume from.
     pub read: String,
@@ -226,27 +228,6 @@ impl Route {
     }
 }
 
-/// A set of alternatives in a regular expression.
-#[derive(Default)]
-struct Alternation(BTreeSet<String>);
-
-impl Alternation {
-    fn add(&mut self, pattern: impl Into<String>) {
-        self.0.insert(pattern.into());
-    }
-
-    /// Returns an anchored pattern that excludes `except`. An empty set yields an empty pattern,
-    /// which matches nothing.
-    fn to_pattern(&self, except: &Self) -> String {
-        let list = |alternation: &Self| alternation.0.iter().cloned().collect::<Vec<_>>().join("|");
-        match (self.0.is_empty(), except.0.is_empty()) {
-            (true, _) => String::new(),
-            (false, true) => format!(r"^(?:{})\z", list(self)),
-            (false, false) => format!(r"^(?!(?:{})\z)(?:{})\z", list(except), list(self)),
-        }
-    }
-}
-
 #[derive(Default)]
 struct TopicPatterns {
     write: Alternation,
@@ -290,6 +271,12 @@ impl PermissionsBuilder {
             Route::Exchange(exchange, key) => {
                 self.write.add(escape_regex(exchange.as_str()));
                 self.topic_patterns(exchange).write.add(key_pattern(&key));
+                // A caller looks the tool's queue up, which needs some permission on it. `write`
+                // allows nothing else without `read` on an exchange, whereas `read` would let the
+                // caller take the requests of others.
+                if exchange == AmqpExchange::Rpc && key.starts_with("serve.") {
+                    self.write.add(key_pattern(&key));
+                }
             }
             Route::Replies => {
                 self.write.add(escape_regex(AmqpExchange::Rpc.as_str()));
@@ -380,27 +367,4 @@ fn reply_queues(users: &str) -> String {
 
 fn allowed_filters(rules: &Rules) -> impl Iterator<Item = &Filter> {
     rules.allowed().iter().map(|rule| &rule.filter)
-}
-
-/// Returns a regular expression that matches the routing keys that `filter` covers, and also
-/// binding keys that are no broader than `filter`.
-fn key_pattern(filter: &str) -> String {
-    let token = |token: &str| match token {
-        // Characters that are invalid in a subject are also excluded from routing keys.
-        "*" => r"[^.#\x00-\x20\x7f]+".to_owned(),
-        ">" => r"[^\x00-\x20\x7f]+".to_owned(),
-        name => escape_regex(name),
-    };
-    filter.split('.').map(token).collect::<Vec<_>>().join(r"\.")
-}
-
-pub(super) fn escape_regex(text: &str) -> String {
-    let mut escaped = String::new();
-    for char in text.chars() {
-        if !char.is_ascii_alphanumeric() && char.is_ascii() {
-            escaped.push('\\');
-        }
-        escaped.push(char);
-    }
-    escaped
 }

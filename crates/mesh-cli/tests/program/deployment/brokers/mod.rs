@@ -3,6 +3,7 @@
 
 mod nats;
 mod rabbitmq;
+mod rabbitmq_releases;
 
 use super::first_mesh::Terminal;
 use super::standalone::Bus;

@@ -32,7 +32,7 @@ fn module_grants_translate_to_anchored_patterns() {
         DeclarePolicy::Forbidden,
     );
     assert_eq!(amqp.configure, "");
-    assert_eq!(amqp.write, r"^(?:mesh\.events|mesh\.rpc)\z");
+    assert_eq!(amqp.write, r"^(?:mesh\.events|mesh\.rpc|serve\.m1\.echo)\z");
     assert_eq!(amqp.read, r"^(?:n1\.m2\.events|reply\.n1\.m2(?:\.[2-8])?|serve\.m2\.boom)\z");
     assert_eq!(topic(&amqp, "mesh.events"), (r"^(?:m2\.happened)\z", ""));
     let calls = r"^(?:reply\.[a-z0-9-]+\.[a-z0-9-]+(?:\.[2-8])?|serve\.m1\.echo)\z";
