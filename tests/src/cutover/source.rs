@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use mesh_transport_amqp::management::Release;
-
 use super::Predecessor;
 use crate::servers::rabbit::{
     ExternalBroker, Management, RabbitConfig, RabbitServer, Rules, RulesProxy,
@@ -63,8 +61,7 @@ impl Source {
         let mut address = proxy.as_ref().map_or(nodes[0].address(), Proxy::address);
         let mut management = nodes[0].management().clone();
         let mut rules = None;
-        let release = Release::parse(&nodes[0].version()).unwrap();
-        if kind == SourceKind::FromEnvironment && !release.disconnects_on_permission_change() {
+        if kind == SourceKind::FromEnvironment && !nodes[0].disconnects_on_permission_change() {
             let proxy = rules.insert(RulesProxy::start(&nodes[0], Rules::NEWEST).await.unwrap());
             (address, management) = (proxy.address, proxy.management.clone());
         }

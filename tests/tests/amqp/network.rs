@@ -255,7 +255,9 @@ async fn deleted_virtual_host_is_reported_with_the_brokers_reason() {
     for (states, ..) in &clients {
         // The broker closes each connection twice, as "deleted" and as "down", in either order.
         // Under load it sometimes closes one with an internal error first.
-        let reasons = [&format!("CONNECTION_FORCED - vhost '{name}' is "), "INTERNAL_ERROR"];
+        // From 4.4.2, the loss of the user's permissions can come before those.
+        let deleted = format!("CONNECTION_FORCED - vhost '{name}' is ");
+        let reasons = [&deleted, "INTERNAL_ERROR", "CONNECTION_FORCED - permissions of user"];
         wait_until(async || reasons.iter().any(|reason| states.was_disconnected(reason))).await;
         states.wait_for_disconnect(&format!("vhost {name} not found")).await;
     }

@@ -274,7 +274,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> HostilePublisher<S> {
         let start_ok = [long_string(b""), short_string(b"PLAIN"), login, short_string(b"en_US")];
         self.method(0, [10, 11], &start_ok.concat()).await;
         self.expect([10, 30]).await;
-        self.method(0, [10, 31], &[7, 255, 0, 2, 0, 0, 0, 0]).await;
+        self.method(0, [10, 31], &[0, 255, 0, 2, 0, 0, 0, 0]).await;
         self.method(0, [10, 40], &[short_string(vhost.as_bytes()), vec![0, 0]].concat()).await;
         self.expect([10, 41]).await;
         self.method(1, [20, 10], &[0]).await;

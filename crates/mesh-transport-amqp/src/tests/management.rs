@@ -230,10 +230,15 @@ async fn lavinmq_user_is_deleted_and_disconnected() {
 
 #[tokio::test]
 async fn lavinmq_queue_inventory_and_activity_are_read() {
-    let script = recorded(
-        "queue queue-disable-stats vhost-permissions vhost-topic-permissions vhost connections \
-         whoami bindings overview nodes connections",
+    let mut script = recorded(
+        "queue queue-disable-stats vhost-permissions vhost-topic-permissions vhost whoami bindings \
+         overview nodes connections",
     );
+    for publisher in ["guest", "n1.shop", "substrate"] {
+        let mut connections = recorded("connections-username-after-user-delete").remove(0);
+        connections["path"] = json!(format!("/api/connections/username/{publisher}"));
+        script.push(connections);
+    }
     replay(script, async |api| {
         let queue = api.queue(&events_of("n1_stock")).await.unwrap().unwrap();
         assert_eq!((queue.classic, queue.delivery_limit, queue.bytes), (true, Some(99), 852));

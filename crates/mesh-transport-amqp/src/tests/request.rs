@@ -220,6 +220,10 @@ async fn closing_loses_no_unconfirmed_reply() {
 #[tokio::test]
 #[ignore = "requires a broker"]
 async fn replies_are_confirmed_after_one_was_rejected() {
+    // There, a connection does not outlive its permissions.
+    if mesh_tests::servers::rabbit::shared().await.unwrap().disconnects_on_permission_change() {
+        return;
+    }
     let (fixture, mail, crm) = set_up().await;
     let mut calls = serve(&mail, TOOL).await.unwrap();
     round_trip(&crm, TOOL, &mut calls).await;

@@ -130,7 +130,18 @@ impl VirtualHost {
                 management.put(&["permissions", &self.name, &user], &row).await?;
             }
             _ => {
-                management.put(&["topic-permissions", &self.name, &user], &row).await?;
+                let path = ["topic-permissions", &self.name, &user];
+                match management.put(&path, &row).await {
+                    // Recent releases need the exchange first.
+                    Err(ServerError::Status { body, .. }) if body.contains("no_such_exchange") => {
+                        let exchange = ["exchanges", &self.name, row["exchange"].as_str().unwrap()];
+                        management
+                            .put(&exchange, &json!({ "type": "topic", "durable": true }))
+                            .await?;
+                        management.put(&path, &row).await?
+                    }
+                    result => result?,
+                };
             }
         }
         Ok(())

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{env, fmt, fs};
 
 use mesh_policy::compose::rabbit as composed;
+use mesh_transport_amqp::management::Release;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::net::TcpStream;
@@ -389,6 +390,11 @@ impl RabbitServer {
     /// Returns the server version, such as `4.2.5`.
     pub fn version(&self) -> String {
         self.installation.version.clone()
+    }
+
+    /// Returns whether the node closes a user's connections when the user's permissions change.
+    pub fn disconnects_on_permission_change(&self) -> bool {
+        Release::parse(&self.version()).is_some_and(Release::disconnects_on_permission_change)
     }
 
     /// Returns the log of all runs of the node.

@@ -235,9 +235,11 @@ async fn status_reports_access_that_differs_from_the_mesh() {
 
     // The broker's own backup brings back a password that was rotated.
     let user = ["users", "host.access"];
-    let backup = mesh.host.management().get(&user).await.unwrap();
+    let export = mesh.host.management().get(&["definitions"]).await.unwrap();
+    let mut users = export["users"].as_array().unwrap().iter();
+    let backup = users.find(|row| row["name"] == "host.access").unwrap();
     project.ok(&[ROTATE, "host.access"]);
-    mesh.host.management().put(&user, &backup).await.unwrap();
+    mesh.host.management().put(&user, backup).await.unwrap();
     assert_contains!(project.run(1, &["status"]), "another password for host.access");
     project.ok(&[ROTATE, "host.access"]);
     project.ok(&["status"]);

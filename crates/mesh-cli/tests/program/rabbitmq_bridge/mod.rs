@@ -340,7 +340,8 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.hosts[0].account(&account("^$")).await.unwrap();
     fixture.bridge_url = fixture.hosts[0].url_for("bridge", "secret");
     let _new = fixture.consumer("new", "shop.>");
-    let bridge = fixture.bridge("to_mesh = [{ take = 'q', event = { a = 'placed' } }]").ready();
+    let route = "to_mesh = [{ take = 'q', event = { a = 'placed' } }]";
+    let bridge = fixture.bridge(route).ready();
 
     let properties = json!({
         "content_type": "text/plain", "reply_to": "me", "expiration": "600000",
@@ -360,7 +361,16 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#]);
     let bridge = bridge.waiting_for("ACCESS_REFUSED");
     fixture.pika(&json!(["queue_delete", UNCONVERTED]));
-    fixture.hosts[0].account(&account(r"^(amq\.default|)$")).await.unwrap();
+    let permitted = account(r"^(amq\.default|)$");
+    // A bridge that loses its connection stores the messages that it holds twice.
+    let bridge = if rabbit::shared().await.unwrap().disconnects_on_permission_change() {
+        drop(bridge);
+        fixture.hosts[0].account(&permitted).await.unwrap();
+        fixture.bridge(route)
+    } else {
+        fixture.hosts[0].account(&permitted).await.unwrap();
+        bridge
+    };
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
     fixture.pika(&json!(["publish", "orders", "a", "?", full_frame]));
