@@ -22,7 +22,7 @@ use crate::client::Handle;
 use crate::counts::{self, Counts};
 use crate::delegate::delegate;
 use crate::error::optional;
-use crate::lock::Lock;
+use crate::lock::{Lock, LockQueues};
 use crate::registry;
 use crate::session::{Session, bind};
 
@@ -163,6 +163,8 @@ impl Administration for Admin {
             -> Result<Option<StreamState>, TransportError>;
         fn inspect_consumer<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
             -> Result<Option<ConsumerState>, TransportError>;
+        fn awaits_lost_subscriber<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
+            -> Result<bool, TransportError>;
         fn retire<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
             -> Result<bool, TransportError>;
         fn unbind<'a, 'b>(self: &'a Admin, spec: &'b ConsumerSpec) -> Result<(), TransportError>;
@@ -274,6 +276,17 @@ impl Admin {
         }))
     }
 
+    async fn awaits_lost_subscriber(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        let session = self.session(INSPECT).await?;
+        let queue = consumer.amqp_queues().concat();
+        let Some(locks) = LockQueues::of(&queue) else { return Ok(false) };
+        if !Lock::lacks_holder(&session, INSPECT, deadline(TIMEOUT), &locks.lock).await? {
+            return Ok(false);
+        }
+        let counts = counts::reported(&session, INSPECT, deadline(TIMEOUT), &queue).await?;
+        Ok(counts.is_some_and(|counts| counts.ready > 0 && counts.consumers > 0))
+    }
+
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         let operation = Operation::Retire;
         let with_context = |error: TransportError| error.with_subject(consumer.to_string());
@@ -290,8 +303,9 @@ impl Admin {
         }
         let mut recorded = None;
         if session.endpoint.standalone {
-            if let Some(lock) = Lock::name(&queue) {
+            if let Some(LockQueues { lock, election }) = LockQueues::of(&queue) {
                 unless_unavailable(delete_queue(&session, &lock).await)?;
+                unless_unavailable(delete_queue(&session, &election).await)?;
             }
             recorded = registry::read(&session, Some(consumer), deadline(TIMEOUT)).await?;
         }

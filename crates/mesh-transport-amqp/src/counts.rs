@@ -30,7 +30,7 @@ use mesh_transport_util::deadline;
 use tokio::time::{Instant, sleep};
 
 use crate::error::optional;
-use crate::lock::{Attempt, Lock};
+use crate::lock::{Attempt, Lock, LockQueues};
 use crate::session::{Session, declare_passive};
 
 /// The timeout of each broker call.
@@ -131,9 +131,11 @@ pub(crate) async fn confirmed(
             continue;
         }
         let declared_at = Instant::now();
-        let attempt = match (held, Lock::name(name)) {
+        let attempt = match (held, LockQueues::of(name)) {
             (Some(lock), _) => Attempt::Taken(lock.clone()),
-            (None, Some(lock)) => Lock::take(session, operation, deadline(TIMEOUT), &lock).await?,
+            (None, Some(queues)) => {
+                Lock::take(session, operation, deadline(TIMEOUT), &queues.lock).await?
+            }
             (None, None) => Attempt::Missing,
         };
         is_ordered = !matches!(attempt, Attempt::Missing);

@@ -35,9 +35,11 @@ pub(crate) async fn maintain(
     consumers: &[&ConsumerRef],
     deadline: Instant,
 ) -> Result<(), TransportError> {
-    let length = ensure_queue(session, NAMES, deadline).await?.message_count();
+    // A quorum queue ignores `exclusive`, and drops a message that is returned too often.
+    let length = ensure_queue(session, NAMES, "classic", deadline).await?.message_count();
     // A reader holds the names, so the length then means nothing.
-    let is_being_read = ensure_queue(session, LOCK, deadline).await?.consumer_count() > 0;
+    let is_being_read =
+        ensure_queue(session, LOCK, "classic", deadline).await?.consumer_count() > 0;
     for consumer in consumers {
         let name = consumer.amqp_queues().concat();
         // Reading takes a round trip for each name, so it is repeated only if names have gone.
@@ -57,20 +59,20 @@ pub(crate) async fn maintain(
     Ok(())
 }
 
-/// Creates a classic queue if it is missing.
+/// Creates a queue of this type if it is missing.
 pub(crate) async fn ensure_queue(
     session: &Arc<Session>,
     name: &str,
+    queue_type: &str,
     deadline: Instant,
 ) -> Result<Queue, TransportError> {
     if let Some(queue) = session.probe_queue(Operation::Assert, deadline, name).await? {
         return Ok(queue);
     }
-    // A quorum queue ignores `exclusive`, and drops a message that is returned too often.
-    let mut classic = FieldTable::default();
-    classic.insert(AmqpArgument::TYPE.into(), AMQPValue::LongString("classic".into()));
+    let mut arguments = FieldTable::default();
+    arguments.insert(AmqpArgument::TYPE.into(), AMQPValue::LongString(queue_type.into()));
     let declare = |channel: Channel| async move {
-        channel.queue_declare(name.into(), QueueDeclareOptions::durable(), classic).await
+        channel.queue_declare(name.into(), QueueDeclareOptions::durable(), arguments).await
     };
     session.isolated(Operation::Assert, deadline, declare).await
 }

@@ -1,12 +1,17 @@
-//! Quorum queues without a leader, which RabbitMQ reports as empty and unused.
+//! Ordered consumers while nodes fail, and quorum queues without a leader, which RabbitMQ reports as
+//! empty and unused.
 
 use futures_util::FutureExt as _;
+use futures_util::future::{join_all, select_all};
 use mesh_core::port::{ConsumeOptions, ConsumerState, Deliveries, ErrorKind, TransportError};
 use mesh_core::topology::{ConsumerConfig, StreamName};
-use mesh_tests::amqp::{TIMEOUT, ack, append, events_of, expect_error, next};
+use mesh_tests::amqp::{
+    TIMEOUT, ack, append, assert_contains, credential, events_of, expect_error, next, password,
+};
 use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::rabbit::{self, MemberChange, RabbitConfig, RabbitServer};
 use mesh_tests::wait::poll_api;
+use mesh_transport_amqp::Endpoint;
 use rustix::process::Signal;
 use tokio::time::sleep;
 
@@ -36,6 +41,7 @@ async fn set_up(server: &RabbitServer, lock: &RabbitServer, backlog: u32) -> (Fi
     let fixture = Fixture::on(server).await.with_exchanges().await;
     fixture.event_queue(json!({ "x-queue-type": "quorum", "x-delivery-limit": 99 })).await;
     fixture.put("queues", "lock.n1.mail", json!({ "durable": true, "node": lock.name() })).await;
+    fixture.queue("lock.n1.mail.election", json!({ "x-queue-type": "quorum" })).await;
     let connection = fixture.connect("n1.mail").await;
     for number in 0..backlog {
         append(&connection, EVENT, &number.to_string()).await;
@@ -45,12 +51,22 @@ async fn set_up(server: &RabbitServer, lock: &RabbitServer, backlog: u32) -> (Fi
 }
 
 async fn start_replica(fixture: &Fixture) -> Deliveries {
+    subscribe_in_order(&fixture.connect("n1.mail").await).await
+}
+
+async fn subscribe_in_order(connection: &Connection) -> Deliveries {
     let config = ConsumerConfig { ordered: true, ..ConsumerConfig::for_stream(StreamName::Events) };
     let prefetch = 2.try_into().unwrap();
     let options =
         ConsumeOptions { config: Some(config), prefetch, timeout: TIMEOUT, ..Default::default() };
-    let connection = fixture.connect("n1.mail").await;
     connection.streams().unwrap().consume(events_of("n1_mail"), options).await.unwrap()
+}
+
+/// Connects a replica through `node`, which it never leaves for another.
+async fn connect_through(fixture: &Fixture, node: &RabbitServer) -> Connection {
+    let url = node.url_for("n1.mail", &password("n1.mail"), fixture.host.name());
+    let endpoint = Endpoint::from_credential(&credential(&url, &node.fingerprint(), "n1.mail"));
+    mesh_transport_amqp::connect(endpoint.unwrap(), Default::default()).await.unwrap()
 }
 
 /// Acknowledges the next event, which nobody else must have taken and returned.
@@ -171,4 +187,78 @@ async fn full_tier_ordered_backlog_keeps_its_order_through_leader_changes() {
         }
     };
     tokio::join!(watched_faults, drain);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_one_standby_takes_over_in_order_when_the_active_replicas_node_restarts() {
+    const RESTARTS: u32 = 40;
+    const EVENTS_EACH: u32 = 20;
+    let [first, victim, third] = launch_cluster().await;
+    // The lock fails with the active replica, as it does if that replica has created it.
+    let (fixture, _) = set_up(&first, &victim, RESTARTS * EVENTS_EACH).await;
+    for round in 0..RESTARTS {
+        let active = connect_through(&fixture, &victim).await;
+        let mut deliveries = subscribe_in_order(&active).await;
+        let start = round * EVENTS_EACH;
+        let _held = next(&mut deliveries, &start.to_string()).await;
+        // So many standbys are likely to try at the same moment.
+        let nodes = [&first, &third].into_iter().cycle().take(12);
+        let standbys = join_all(nodes.map(|node| connect_through(&fixture, node))).await;
+        let mut streams = join_all(standbys.iter().map(subscribe_in_order)).await;
+
+        let is_crash = round % 2 == 1;
+        if is_crash { victim.kill() } else { victim.stop().await }.unwrap();
+        active.transport().close(Duration::ZERO).await;
+        let body = start.to_string();
+        let take_over = async {
+            let firsts = streams.iter_mut().map(|stream| Box::pin(next(stream, &body)));
+            let (delivery, winner, _) = select_all(firsts).await;
+            let mut deliveries = vec![delivery];
+            for number in start + 1..start + EVENTS_EACH {
+                ack(deliveries.pop().unwrap()).await;
+                deliveries.push(next(&mut streams[winner], &number.to_string()).await);
+            }
+            ack(deliveries.pop().unwrap()).await;
+            winner
+        };
+        // After a crash, the queue counts the dead consumer until its node has returned.
+        let winner = if is_crash {
+            tokio::join!(take_over, async { victim.start().await.unwrap() }).0
+        } else {
+            let winner = take_over.await;
+            victim.start().await.unwrap();
+            winner
+        };
+        let mut standbys = standbys;
+        let winner = standbys.swap_remove(winner);
+        join_all(standbys.iter().map(|standby| standby.transport().close(TIMEOUT))).await;
+        winner.transport().close(TIMEOUT).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_standby_names_the_crashed_node_and_takes_over_once_it_is_forgotten() {
+    let [first, victim, _third] = launch_cluster().await;
+    let (fixture, inspector) = set_up(&first, &victim, 6).await;
+    let mut active = subscribe_in_order(&connect_through(&fixture, &victim).await).await;
+    let _held = next(&mut active, "0").await;
+    let standby = fixture.connect("n1.mail").await;
+    let mut deliveries = subscribe_in_order(&standby).await;
+    let consumer = events_of("n1_mail");
+    let admin = inspector.administration().unwrap();
+    assert!(!admin.awaits_lost_subscriber(&consumer).await.unwrap());
+
+    victim.kill().unwrap();
+    let error = || standby.streams().unwrap().subscriber_state(&consumer).unwrap().error;
+    wait_until(async || error().is_some()).await;
+    assert_contains(&error().unwrap(), "forget_cluster_node");
+    assert!(admin.awaits_lost_subscriber(&consumer).await.unwrap());
+
+    first.control(&["forget_cluster_node", victim.name()]).await.unwrap();
+    for number in 0..6 {
+        ack(next(&mut deliveries, &number.to_string()).await).await;
+    }
+    assert!(error().is_none());
 }

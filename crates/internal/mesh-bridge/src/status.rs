@@ -35,7 +35,10 @@ pub(crate) enum Obstacle {
     Unconsumed(String),
     #[error("RabbitMQ failed: {0}")]
     RabbitMq(#[from] TransportError),
-    #[error("the queue has another consumer; stop that, or use `copy`")]
+    #[error(
+        "the queue has another consumer; stop that, or use `copy`. If a RabbitMQ node has crashed, \
+         it may be a dead one, which counts until that node is started or removed"
+    )]
     OtherConsumer,
     #[error("another copy of the bridge may have the queue: {0}")]
     OtherCopy(TransportError),

@@ -98,6 +98,16 @@ pub trait Administration: Send + Sync + fmt::Debug {
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>, TransportError>;
 
+    /// Returns whether messages wait for an ordered consumer whose subscriber seems to be gone,
+    /// although the broker still counts it. RabbitMQ does that while the subscriber's node is down.
+    /// Default: `false`.
+    async fn awaits_lost_subscriber(
+        &self,
+        _consumer: &ConsumerRef,
+    ) -> Result<bool, TransportError> {
+        Ok(false)
+    }
+
     /// Deletes the consumer of a module that has left the mesh. Returns `true` if it existed.
     ///
     /// - `retire_removes_consumer`: other consumers are unaffected.

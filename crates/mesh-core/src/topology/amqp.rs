@@ -337,6 +337,13 @@ impl AmqpQueue {
         Self { name: format!("lock.{user}"), kind: AmqpQueueKind::Rpc, bindings: Vec::new() }
     }
 
+    /// Returns the empty quorum queue `lock.<user>.election`. A process of an ordered module is its
+    /// only consumer while it becomes the active one. Unlike the lock, it survives the loss of a node.
+    #[must_use]
+    pub fn for_election(user: &str) -> Self {
+        Self::for_lock(&format!("{user}.election"))
+    }
+
     /// Returns the owner of a reply queue or reply routing key.
     ///
     /// ```

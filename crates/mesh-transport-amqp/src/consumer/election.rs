@@ -6,14 +6,15 @@
 //! intervals:
 //!
 //! 1. Count the queue's consumers, and remain a standby if there is one.
-//! 2. Take the [lock](crate::lock), and keep it while attached.
+//! 2. Take both [locks](crate::lock). One is enough if the other's queue does not exist, and the election
+//!    lock is enough while the lock's node is down.
 //! 3. Count again, and start consuming if there is still no consumer.
 //! 4. Count once more, and close the channel unless this is the only consumer.
+//! 5. Release the election lock, and keep the lock while attached.
 //!
 //! Step 4 alone would prevent two active subscribers. However, a subscriber that withdraws there has
-//! already taken messages, and returns them out of order. The lock avoids that, because subscribers
-//! attach one at a time. If the lock queue's node is down, they attach without the lock and log a
-//! warning, because waiting would stop the module.
+//! already taken messages, and returns them out of order. The locks avoid that, because subscribers
+//! attach one at a time. A subscriber that cannot be sure of that waits, and reports the [`Obstacle`].
 //!
 //! A queue without a leader reports no consumer, although one may be active, or may have died with
 //! messages that are yet to be returned. Step 3 therefore needs [confirmed](crate::counts) counts. They
@@ -26,9 +27,10 @@ use lapin::Channel;
 use mesh_core::port::{ErrorKind, TransportError};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::obstacle::Obstacle;
 use super::{CONSUME, Consumer, ConsumerChannel, Start};
-use crate::counts::{confirmed, poll_delay, reported};
-use crate::lock::{Attempt, Lock};
+use crate::counts::{Counts, confirmed, poll_delay, reported};
+use crate::lock::{Attempt, Lock, LockQueues};
 use crate::registry;
 use crate::session::Session;
 
@@ -45,61 +47,92 @@ impl Consumer {
         deadline: Instant,
     ) -> Result<(), TransportError> {
         let queue = &queues.concat();
-        let lock_name = Lock::name(queue).ok_or_else(|| {
+        let locks = LockQueues::of(queue).ok_or_else(|| {
             TransportError::new(ErrorKind::Unsupported, CONSUME)
                 .with_detail("only a consumer of events can be ordered")
         })?;
-        let counts = reported(&session, CONSUME, deadline, queue).await?;
-        if counts.is_some_and(|counts| counts.consumers > 0) {
-            self.state.lock().lock_error = None;
-            return Ok(());
-        }
-        let attempt = take_lock(&session, &lock_name, deadline).await?;
-        self.set_lock_missing(matches!(attempt, Attempt::Missing), &lock_name);
-        let lock = match attempt {
-            Attempt::Taken(lock) => Some(lock),
-            Attempt::NodeDown => None,
-            Attempt::Busy | Attempt::Missing => return Ok(()),
+        let obstacle = match reported(&session, CONSUME, deadline, queue).await? {
+            Some(Counts { ready, consumers: 1.. }) => {
+                let is_alive = self.state.lock().obstacles.sees_progress(ready);
+                let is_lost = !is_alive
+                    && Lock::lacks_holder(&session, CONSUME, deadline, &locks.lock).await?;
+                is_lost.then_some(Obstacle::LostSubscriber)
+            }
+            _ => {
+                let contended = self.contend(&session, queues, locks, deadline).await;
+                // A cutover expects each process to have two connections.
+                tokio::spawn(async move { session.close_probing(Instant::now() + TIMEOUT).await });
+                contended?
+            }
         };
-        let started = Instant::now();
-        if !is_vacant(&session, queue, lock.as_ref()).await? {
-            return Ok(());
-        }
-        let deadline = deadline + started.elapsed();
-        if lock.is_none() {
-            tracing::warn!(consumer = %self.reference.display_name(), lock = lock_name,
-                "the lock queue's node is down; order is at risk if two replicas attach at once");
-        }
+        self.state.lock().obstacles.record(obstacle, queue);
+        Ok(())
+    }
 
+    /// Takes steps 2 to 5.
+    async fn contend(
+        &self,
+        session: &Arc<Session>,
+        queues: &[String],
+        locks: LockQueues,
+        deadline: Instant,
+    ) -> Result<Option<Obstacle>, TransportError> {
+        let lock = match take_lock(session, &locks.lock, deadline).await? {
+            Attempt::Taken(lock) => Ok(lock),
+            Attempt::Busy => return Ok(None),
+            Attempt::NodeDown => Err(Obstacle::ElectionMissing),
+            Attempt::Missing => Err(Obstacle::LockMissing),
+        };
+        let election = match take_election(session, &locks.election, deadline).await? {
+            Attempt::Taken(election) => Some(election),
+            Attempt::Missing if lock.is_ok() => None,
+            Attempt::Missing => return Ok(lock.err()),
+            Attempt::Busy | Attempt::NodeDown => return Ok(Some(Obstacle::ElectionBlocked)),
+        };
+        let lock = lock.ok();
+        let started = Instant::now();
+        let is_vacant = is_vacant(session, &queues.concat(), lock.as_ref()).await?;
+        // Counting can cost the election lock its connection.
+        if is_vacant && election.as_ref().is_none_or(Lock::is_open) {
+            self.attach(session, queues, locks.lock, lock, deadline + started.elapsed()).await?;
+        }
+        Ok(None)
+    }
+
+    /// Starts consuming, and takes step 4.
+    async fn attach(
+        &self,
+        session: &Arc<Session>,
+        queues: &[String],
+        lock_name: String,
+        lock: Option<Lock>,
+        deadline: Instant,
+    ) -> Result<(), TransportError> {
         let prefetch = self.prefetch();
-        let mut opened = ConsumerChannel::open(
-            Arc::clone(&session),
+        let opening = ConsumerChannel::open(
+            Arc::clone(session),
             deadline,
             queues,
             prefetch,
             Start::Consuming,
-        )
-        .await?;
-        let is_alone = is_alone(&session, queue, deadline).await;
+        );
+        let mut opened = opening.await?;
+        let is_alone = is_alone(session, &queues.concat(), deadline).await;
         if matches!(is_alone, Ok(true)) {
-            opened.lock_task.spawn(keep_lock(session, lock_name, lock));
+            opened.lock_task.spawn(keep_lock(Arc::clone(session), lock_name, lock));
             self.state.lock().set_channel(Some(opened));
         } else {
-            close(&session, &opened.channel, deadline).await;
+            close(session, &opened.channel, deadline).await;
         }
         is_alone.map(drop)
     }
 
-    /// Reports a missing lock queue in the subscriber's state, and once in the log.
-    fn set_lock_missing(&self, is_missing: bool, lock: &str) {
-        let error = is_missing.then(|| {
-            TransportError::new(ErrorKind::NotFound, CONSUME).with_subject(lock).with_detail(
-                "an ordered module waits for this queue; run `mesh apply` with the module's manifest",
-            )
-        });
-        let previous = std::mem::replace(&mut self.state.lock().lock_error, error.clone());
-        if let (None, Some(error)) = (previous, error) {
-            tracing::warn!(%error, "not consuming");
+    /// Deletes the lock that a standalone consumer has kept from a time when it was ordered.
+    pub(super) async fn delete_old_lock(&self, session: &Arc<Session>, deadline: Instant) {
+        if let Some(locks) = LockQueues::of(&self.reference.amqp_queues().concat())
+            && let Err(error) = Lock::delete_unused(session, CONSUME, deadline, &locks.lock).await
+        {
+            tracing::debug!(%error, "cannot delete the lock queue");
         }
     }
 
@@ -131,11 +164,25 @@ async fn take_lock(
 ) -> Result<Attempt, TransportError> {
     match Lock::take(session, CONSUME, deadline, name).await? {
         Attempt::Missing if session.endpoint.standalone => {
-            registry::ensure_queue(session, name, deadline).await?;
+            registry::ensure_queue(session, name, "classic", deadline).await?;
             Lock::take(session, CONSUME, deadline, name).await
         }
         attempt => Ok(attempt),
     }
+}
+
+/// Takes the election lock. A broker that refuses its queue, for example at a limit, leaves it missing.
+async fn take_election(
+    session: &Arc<Session>,
+    name: &str,
+    deadline: Instant,
+) -> Result<Attempt, TransportError> {
+    if session.endpoint.standalone
+        && let Err(error) = registry::ensure_queue(session, name, "quorum", deadline).await
+    {
+        tracing::debug!(%error, "cannot create the election queue");
+    }
+    Lock::take_election(session, CONSUME, deadline, name).await
 }
 
 /// Holds the lock for the active subscriber, and retakes it whenever it is lost.
@@ -158,11 +205,7 @@ async fn is_vacant(
     queue: &str,
     lock: Option<&Lock>,
 ) -> Result<bool, TransportError> {
-    let counts = confirmed(session, CONSUME, queue, lock).await;
-    // A cutover expects each process to have two connections.
-    let session = Arc::clone(session);
-    tokio::spawn(async move { session.close_probing(Instant::now() + TIMEOUT).await });
-    match counts {
+    match confirmed(session, CONSUME, queue, lock).await {
         Err(error) if error.kind() == ErrorKind::Unavailable => Ok(false),
         counts => Ok(counts?.is_none_or(|counts| counts.consumers == 0)),
     }

@@ -21,6 +21,7 @@ mod declare;
 mod decode;
 mod election;
 mod isolation;
+mod obstacle;
 mod renewal;
 mod task;
 
@@ -44,6 +45,7 @@ use mesh_core::port::{
 use mesh_core::subject::Filter;
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 use mesh_transport_util::{closed_error, deadline, runtime_shutdown_error};
+use obstacle::Obstacles;
 use parking_lot::Mutex;
 use task::Task;
 use tokio::sync::{Notify, oneshot};
@@ -129,7 +131,7 @@ impl Consumers {
             standby: consumer.config.ordered && state.channel.is_none(),
             full: state.in_flight.len() + delayed >= consumer.max_in_flight,
             filters: None,
-            error: state.lock_error.clone(),
+            error: state.obstacles.error(),
         })
     }
 }
@@ -169,8 +171,7 @@ struct State {
     replaced: Arc<Notify>,
     /// Whether the active subscriber of an ordered consumer is about to close its channel.
     resigning: bool,
-    /// Set while an ordered subscriber waits for its lock queue to be created.
-    lock_error: Option<TransportError>,
+    obstacles: Obstacles,
     /// Deliveries that the application holds, including those from lost channels.
     in_flight: HashSet<DeliveryId>,
     ack_counter: AckCounter,
@@ -237,6 +238,9 @@ impl Consumer {
         let declared = declare::own_queue(self, &session, deadline).await;
         self.state.lock().owns_queue =
             declared.map_err(|error| error.with_subject(self.reference.to_string()))?;
+        if session.endpoint.standalone && !self.config.ordered {
+            self.delete_old_lock(&session, deadline).await;
+        }
         self.open(session, deadline).await
     }
 

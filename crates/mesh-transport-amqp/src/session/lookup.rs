@@ -51,10 +51,24 @@ impl Session {
         deadline: Instant,
         name: &str,
     ) -> Lookup {
-        let open = async { Ok((self.consuming.channel(operation, deadline).await?, None)) };
         let queue = name.to_owned();
         let declare = |channel| async move { declare_passive(&channel, &queue).await };
-        optional(self.probe(operation, deadline, name, open, declare).await)
+        optional(self.probe_with(operation, deadline, name, declare).await)
+    }
+
+    /// Like [`probe_queue`](Self::probe_queue), for any call about the queue.
+    pub(crate) async fn probe_with<T: Send + 'static, F>(
+        self: &Arc<Self>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+        call: impl FnOnce(Channel) -> F + Send,
+    ) -> Result<T, TransportError>
+    where
+        F: Future<Output = lapin::Result<T>> + Send + 'static,
+    {
+        let open = async { Ok((self.consuming.channel(operation, deadline).await?, None)) };
+        self.probe(operation, deadline, name, open, call).await
     }
 
     /// Like [`probe_queue`](Self::probe_queue), for a call that the broker may answer by closing the

@@ -6,6 +6,7 @@ use mesh_core::topology::{ConsumerConfig, StreamName};
 use mesh_tests::servers::Proxy;
 
 use super::*;
+use crate::lock::{Attempt, Lock};
 
 const SOLD: &str = "mesh.events.mail.sold";
 
@@ -390,4 +391,36 @@ async fn ordered_subscriber_waits_for_its_lock_queue() {
     fixture.queue("lock.n1.mail", json!({})).await;
     next(&mut deliveries, "1").await;
     assert!(state().error.is_none());
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn ordered_subscriber_waits_while_another_holds_the_election_lock() {
+    let (fixture, _controller) = set_up("mail.sold").await;
+    fixture.queue("lock.n1.mail", json!({})).await;
+    fixture.queue("lock.n1.mail.election", json!({ "x-queue-type": "quorum" })).await;
+    let sessions = join_all([(); 4].map(|()| session(&fixture, "n1.mail"))).await;
+    let take = |session| {
+        Lock::take_election(session, Operation::Consume, deadline(), "lock.n1.mail.election")
+    };
+    let mut held = Vec::new();
+    while held.is_empty() {
+        held = join_all(sessions.iter().map(take)).await;
+        held.retain(|attempt| matches!(attempt, Ok(Attempt::Taken(_))));
+        held.extend(
+            Some(take(&sessions[0]).await).filter(|it| matches!(it, Ok(Attempt::Taken(_)))),
+        );
+    }
+    assert_eq!(held.len(), 1);
+
+    let connection = fixture.connect("n1.mail").await;
+    append(&connection, SOLD, "1").await;
+    let config = ConsumerConfig { ordered: true, ..ConsumerConfig::for_stream(StreamName::Events) };
+    let options =
+        ConsumeOptions { config: Some(config), timeout: TIMEOUT, ..ConsumeOptions::default() };
+    let streams = connection.streams().unwrap();
+    let mut deliveries = streams.consume(events_of("n1_mail"), options).await.unwrap();
+    assert!(streams.subscriber_state(&events_of("n1_mail")).unwrap().standby);
+    drop(held);
+    next(&mut deliveries, "1").await;
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_core::port::{AckFloor, Connection, Resource};
+use mesh_core::name::NodeName;
+use mesh_core::port::{AckFloor, Administration, Connection, Resource, TransportError};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::StreamName;
+use mesh_core::topology::{StreamName, Topology};
 use serde::{Deserialize, Serialize};
 
 use super::alarm::{Alarm, AlarmKind};
@@ -91,6 +92,7 @@ impl Status {
 
             let mut alarms: Vec<Alarm> = report.missing.iter().map(Alarm::missing).collect();
             alarms.extend(unanswered_queues(&streams, &consumers));
+            alarms.extend(lost_subscribers(admin, genesis.topology, &consumers).await?);
             let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
             alarms.extend(replication.iter().flat_map(Replication::alarms));
             alarms.extend(streams.iter().filter_map(capacity::stream_usage));
@@ -157,6 +159,38 @@ async fn check_progress(
     let failing = Vec::from_iter(all.iter().map(Progress::is_failing));
     consumers.iter_mut().zip(failing).for_each(|(status, failing)| status.failing = failing);
     Ok(alarms)
+}
+
+/// Reports the ordered consumers whose events wait for a subscriber that seems to be gone.
+async fn lost_subscribers(
+    admin: &dyn Administration,
+    topology: &Topology,
+    consumers: &[ConsumerStatus],
+) -> Result<Vec<Alarm>, TransportError> {
+    let mut checks = Vec::new();
+    for (spec, status) in topology.consumers().iter().zip(consumers) {
+        // On AMQP, the topology of a standalone bus does not show which consumers are ordered.
+        let module = spec.reference.consumer.module();
+        let may_be_ordered =
+            spec.config.ordered || module.is_some_and(|(node, _)| node == NodeName::standalone());
+        let is_waiting = status.pending > Some(0) && status.has_subscriber == Some(true);
+        if may_be_ordered && is_waiting && !spec.legacy {
+            checks.push(async move {
+                let is_lost = admin.awaits_lost_subscriber(&spec.reference).await?;
+                Ok::<_, TransportError>(is_lost.then(|| spec.reference.display_name()))
+            });
+        }
+    }
+    let lost: Vec<_> = stream::iter(checks).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let alarm = |name: String| {
+        let message = format!(
+            "{name} has events waiting, but its consumer is not known to be a live replica"
+        );
+        let hint = "if a RabbitMQ node has crashed, start it, or remove it with `rabbitmqctl \
+            forget_cluster_node`; otherwise stop the other client that consumes the queue";
+        Alarm::new(AlarmKind::Stalled, message, hint).about(name)
+    };
+    Ok(lost.into_iter().flatten().map(alarm).collect())
 }
 
 /// Reports the AMQP queues that exist, but whose length is unknown. No event in them is delivered.

@@ -26,8 +26,8 @@ pub(super) struct AmqpGrants {
     queues: Vec<(AmqpExchange, String, String)>,
     /// Whether the module replies to server-named queues.
     has_legacy_callers: bool,
-    /// The lock of an ordered module.
-    pub(super) lock: Option<AmqpQueue>,
+    /// Whether the module has a lock and an election queue.
+    pub(super) is_ordered: bool,
 }
 
 impl AmqpGrants {
@@ -55,8 +55,7 @@ impl AmqpGrants {
             let replies = (!manifest.calls.is_empty()).then(|| SERVER_NAMED.to_owned());
             queues.extend(tools.chain(replies).map(|name| (AmqpExchange::Rpc, name.clone(), name)));
         }
-        let lock = manifest.delivery.ordered.then(|| AmqpQueue::for_lock(&principal.amqp_user()));
-        Some(Self { queues, has_legacy_callers, lock })
+        Some(Self { queues, has_legacy_callers, is_ordered: manifest.delivery.ordered })
     }
 }
 
@@ -151,8 +150,9 @@ impl UserPermissions {
         for (exchange, queue, keys) in &grants.queues {
             builder.allow_declare(*exchange, queue, keys);
         }
-        if let Some(lock) = &grants.lock {
-            builder.read.add(escape_regex(&lock.name));
+        if grants.is_ordered {
+            builder.read.add(escape_regex(&AmqpQueue::for_lock(user).name));
+            builder.read.add(escape_regex(&AmqpQueue::for_election(user).name));
         }
         if grants.has_legacy_callers {
             builder.topic_patterns(AmqpExchange::Rpc).write.add(SERVER_NAMED);

@@ -96,7 +96,8 @@ impl VhostUser {
     /// Returns the queues that must be declared on this user's behalf.
     fn queues(&self) -> Result<Vec<AmqpQueue>, VhostError> {
         let Some(permissions) = &self.permissions else { return Ok(Vec::new()) };
-        let mut queues = Vec::from_iter(self.grants.lock.clone());
+        let mut queues =
+            Vec::from_iter(self.grants.is_ordered.then(|| AmqpQueue::for_lock(&self.name)));
         for rule in permissions.subscribe.allowed() {
             let subject = rule.filter.as_subject();
             match subject.as_ref().and_then(|subject| MeshSubject::parse(subject).ok()) {
@@ -182,6 +183,11 @@ impl VhostBuilder {
         }
         for queue in user.queues()? {
             self.queues.insert(queue.name.clone(), (queue, json!({})));
+        }
+        if user.grants.is_ordered {
+            let election = AmqpQueue::for_election(&user.name);
+            let arguments = json!({ AmqpArgument::TYPE: "quorum" });
+            self.queues.insert(election.name.clone(), (election, arguments));
         }
         self.users.insert(user.name.clone(), user);
         Ok(self)
