@@ -2,7 +2,7 @@
 #
 #     docker build --tag mesh:0.1.0 --file Dockerfile target/dist
 
-FROM nats:2.15.1-alpine AS nats
+FROM nats:2.15.4-alpine AS nats
 
 FROM debian:13-slim
 # The root certificates verify brokers whose certificate is not pinned. The examples use curl for a health check, and
