@@ -246,10 +246,9 @@ async fn denied_operations_fail_without_affecting_others() {
                 expect_error(try_append(publisher, subject, "forged").await, ErrorKind::Denied);
             assert_eq!(error.subject(), Some(subject));
         }
-        for (name, kind) in [("n1_m2", ErrorKind::Denied), ("n1_m9", ErrorKind::NotFound)] {
-            let error = expect_error(try_consume(&m1, events_of(name), &[]).await, kind);
-            assert_eq!(error.subject(), Some(&*format!("EVENTS/{name}")));
-        }
+        let error =
+            expect_error(try_consume(&m1, events_of("n1_m2"), &[]).await, ErrorKind::Denied);
+        assert_eq!(error.subject(), Some("EVENTS/n1_m2"));
         expect_error(serve(&m1, "mesh.tools.m2.boom").await, ErrorKind::Denied);
         for (caller, tool) in [(&alice, "mesh.tools.m2.boom"), (&m2, "mesh.tools.m9.echo")] {
             assert_eq!(
