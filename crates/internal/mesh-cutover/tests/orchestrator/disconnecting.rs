@@ -10,14 +10,16 @@ use super::*;
 
 type Result<T> = std::result::Result<T, TransportError>;
 
-/// How long a change takes to reach the source.
-const LATENCY: Duration = Duration::from_millis(500);
+/// How long a change takes to reach the source. Meanwhile, every process checks the marker.
+const LATENCY: Duration = Duration::from_millis(2500);
+
+type Observer = dyn Fn(&Principal, Restrictions) + Send + Sync;
 
 struct Disconnecting {
     inner: Arc<dyn BrokerAccounts>,
     clock: ManualClock,
     /// Called just before a user's connections are closed.
-    on_change: Box<dyn Fn(&Principal, Restrictions) + Send + Sync>,
+    on_change: Box<Observer>,
 }
 
 impl std::fmt::Debug for Disconnecting {
@@ -133,7 +135,7 @@ fn switch_and_rollback_interrupt_no_call() {
             context.clock.sleep(SECOND / 2 * number).await;
             audit.request::<_, _, ()>(("mail", "send"), &()).await
         };
-        let calls = futures_util::future::join_all((0..80).map(call));
+        let calls = futures_util::future::join_all((0..120).map(call));
         let commands = async {
             context.clock.sleep(SECOND).await;
             assert_complete(context.disconnecting().switch(NOBODY).await, Phase::Switched);
@@ -186,6 +188,6 @@ fn rollback_pauses_the_appends_of_an_ordered_module_while_it_is_disconnected() {
         tokio::select! { biased; () = rollback => {}, () = publish => {} }
         // The pause ends with the change, and not only when it expires.
         let longest = longest_wait.into_inner();
-        assert!(longest < SECOND * 2, "{longest:?}");
+        assert!(longest < SECOND * 3, "{longest:?}");
     });
 }

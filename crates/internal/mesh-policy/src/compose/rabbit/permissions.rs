@@ -223,6 +223,8 @@ impl Route {
             }
             ["_INBOX", ..] => Self::Replies,
             ["$JS", ..] | ["mesh", "failed" | "info", _] => Self::Unmapped,
+            // Granting these would make RabbitMQ disconnect every user when a target is named.
+            ["mesh", "cutover", ..] => Self::Unmapped,
             _ => Self::Exchange(AmqpExchange::Live, text.to_owned()),
         }
     }

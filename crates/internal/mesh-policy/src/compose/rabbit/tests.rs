@@ -144,3 +144,16 @@ fn missing_hash_error_names_users() {
     assert_eq!(message, "no password hash for controller, mail.n1");
     assert!(composed.rabbit_definitions("a\nb", &hash).is_err());
 }
+
+/// RabbitMQ can disconnect each user whose permissions change.
+#[test]
+fn naming_a_target_for_a_cutover_changes_no_permission() {
+    let mesh = "nodes = [{ name = 'n1', builder = true }]
+        assignments = [{ module = 'stock', manifest = 'stock.toml', nodes = ['n1'] }]
+        bus.amqp = { url = 'amqps://bus.example/mesh', ca = 'system' }";
+    let [without, with] = ["", "bus.listen = '127.0.0.1:4222'"].map(|target| {
+        let composition = compose(&format!("{mesh}\n{target}"), &[("stock.toml", STOCK)]);
+        composition.rabbit_definitions("mesh", &hash).unwrap().render()
+    });
+    assert_eq!(without, with);
+}
