@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 use self::http::Http;
 use self::pattern::{Exclusion, may_match};
-pub use self::probe::{Probe, probe};
+pub use self::probe::{Probe, Verdict, probe};
 pub use crate::release::Release;
 
 const EVENTS: &str = AmqpExchange::Events.as_str();

@@ -2,6 +2,7 @@
 //!
 //! The permissions alone do not show that, because releases interpret them differently.
 
+use lapin::protocol::{AMQPErrorKind, AMQPHardError};
 use lapin::{BasicProperties, Channel};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::subject::Subject;
@@ -23,29 +24,49 @@ pub enum Probe {
     Publish(Subject),
 }
 
-/// Logs in at `endpoint`, and returns the broker's refusal of the first probe that it denies.
+/// What the broker has answered to a user's probes.
+#[derive(Debug)]
+pub enum Verdict {
+    Allowed,
+    /// The broker has denied a probe.
+    Denied(TransportError),
+    /// The broker has accepted the password but not the connection, for example at a limit.
+    NotAdmitted(TransportError),
+}
+
+/// Logs in at `endpoint`, and makes the probes until the broker denies one.
 ///
 /// # Errors
-/// Fails like [`connect`](crate::connect()).
-pub async fn probe(
-    endpoint: &Endpoint,
-    probes: &[Probe],
-) -> Result<Option<TransportError>, TransportError> {
+/// Fails if the broker is unreachable, or does not accept the password.
+pub async fn probe(endpoint: &Endpoint, probes: &[Probe]) -> Result<Verdict, TransportError> {
     // Otherwise, a cutover would take this for a process that needs a restart.
     let options = AmqpOptions { cutover: true, ..AmqpOptions::default() };
-    let session = Session::open(1, endpoint, &options).await?;
+    let session = match Session::open(1, endpoint, &options).await {
+        Err(error) if is_not_allowed(&error) => return Ok(Verdict::NotAdmitted(error)),
+        opened => opened?,
+    };
     let deadline = deadline(options.connect_timeout);
-    let mut refusal = None;
+    let mut verdict = Verdict::Allowed;
     for probe in probes {
         // Other failures, such as a missing queue, have their own checks.
-        let result = run(&session, probe, deadline).await;
-        refusal = result.err().filter(|error| error.kind() == ErrorKind::Denied);
-        if refusal.is_some() {
+        if let Err(error) = run(&session, probe, deadline).await
+            && error.kind() == ErrorKind::Denied
+        {
+            verdict = Verdict::Denied(error);
             break;
         }
     }
     session.close(deadline).await;
-    Ok(refusal)
+    Ok(verdict)
+}
+
+/// Returns whether the broker has answered `NOT_ALLOWED`, which follows only a successful login.
+fn is_not_allowed(error: &TransportError) -> bool {
+    let cause = error.downcast_source::<lapin::Error>();
+    let Some(lapin::ErrorKind::ProtocolError(reply)) = cause.map(lapin::Error::kind) else {
+        return false;
+    };
+    *reply.kind() == AMQPErrorKind::Hard(AMQPHardError::NOTALLOWED)
 }
 
 async fn run(session: &Session, probe: &Probe, deadline: Instant) -> Result<(), TransportError> {

@@ -130,12 +130,12 @@ fn switch_and_rollback_interrupt_no_call() {
         let audit = broker(context.rehearsal.connect(user("n1.audit")).unwrap());
         context.arm().await;
 
-        // A call starts every 500 ms, for longer than both commands take.
+        // A call starts every 333 ms, for longer than both commands take.
         let call = async |number: u32| {
-            context.clock.sleep(SECOND / 2 * number).await;
+            context.clock.sleep(SECOND / 3 * number).await;
             audit.request::<_, _, ()>(("mail", "send"), &()).await
         };
-        let calls = futures_util::future::join_all((0..120).map(call));
+        let calls = futures_util::future::join_all((0..180).map(call));
         let commands = async {
             context.clock.sleep(SECOND).await;
             assert_complete(context.disconnecting().switch(NOBODY).await, Phase::Switched);

@@ -1,6 +1,6 @@
 //! Adapts a tool's input schema to what MCP clients accept.
 //!
-//! Some clients drop a tool, or refuse the whole list, if its schema has `anyOf`, `oneOf` or `allOf` at
+//! Some clients drop a tool, or refuse the whole list, if its schema is a combination of others at
 //! the top level. Such a schema is *flattened* into one object with the fields of all its parts.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 
 const CHOICES: [&str; 2] = ["anyOf", "oneOf"];
 const ALL_OF: &str = "allOf";
+/// The keywords that flattening replaces.
+const COMBINATORS: [&str; 4] = ["anyOf", "oneOf", ALL_OF, "$ref"];
 /// How many subschemas are merged. References can form cycles, and each further one counts as "any".
 const MAX_SUBSCHEMAS: usize = 256;
 
 pub(super) fn has_top_level_combinator(schema: &JsonObject) -> bool {
-    CHOICES.into_iter().chain([ALL_OF]).any(|keyword| schema.contains_key(keyword))
+    COMBINATORS.into_iter().any(|keyword| schema.contains_key(keyword))
 }
 
 /// Flattens a schema, and removes the malformed parts for which clients reject the list of tools.
@@ -46,10 +48,27 @@ fn flatten(mut schema: JsonObject) -> JsonObject {
     schema.insert("properties".into(), properties.into_iter().map(property).collect());
     schema.insert("required".into(), json!(required));
     schema.insert("type".into(), json!("object"));
-    for keyword in CHOICES.into_iter().chain([ALL_OF, "discriminator"]) {
+    for keyword in COMBINATORS.into_iter().chain(["discriminator", "unevaluatedProperties"]) {
         schema.remove(keyword);
     }
+    schema.values_mut().for_each(remove_dangling_references);
     schema
+}
+
+/// Removes the references into the parts that flattening has replaced.
+fn remove_dangling_references(value: &mut Value) {
+    match value {
+        Value::Object(schema) => {
+            let reference = schema.get("$ref").and_then(Value::as_str);
+            let root = reference.and_then(|it| it.strip_prefix("#/")?.split('/').next());
+            if root.is_some_and(|root| COMBINATORS.contains(&root)) {
+                schema.remove("$ref");
+            }
+            schema.values_mut().for_each(remove_dangling_references);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_dangling_references),
+        _ => {}
+    }
 }
 
 /// What a schema and its subschemas say about the fields of an object.
@@ -124,6 +143,17 @@ mod tests {
             });
             assert_eq!(adapted(&schema), expected);
         }
+    }
+
+    #[test]
+    fn top_level_reference_is_resolved_and_no_reference_dangles() {
+        let part = json!({ "properties": { "a": { "type": "string" }, "b": { "$ref": "#/allOf/0/properties/a" } } });
+        let definitions = json!({ "Base": { "required": ["a"] } });
+        let schema = json!({ "$ref": "#/$defs/Base", "allOf": [part], "$defs": definitions });
+        let expected = json!({
+            "type": "object", "properties": { "a": { "type": "string" }, "b": {} }, "required": ["a"], "$defs": definitions,
+        });
+        assert_eq!(adapted(&schema), expected);
     }
 
     #[test]

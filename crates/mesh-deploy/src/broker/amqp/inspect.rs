@@ -106,7 +106,7 @@ async fn through_management(
     status.alarms.extend(login_alarms(amqp, &export)?);
     // A cutover changes the permissions.
     if !amqp.context.project.cutover_phase()?.is_active() {
-        check_permissions(amqp, &export, status).await?;
+        check_permissions(amqp, &management, &export, status).await?;
     }
     status.alarms.extend(policies::alarms(&export.adapt(amqp.layout()?), &export));
     if export.is_lavinmq()
@@ -195,6 +195,7 @@ fn login_alarms(amqp: &Amqp, export: &Export) -> Result<Vec<Alarm>> {
 /// Checks that the users have the permissions of the mesh files, and that those are enough.
 async fn check_permissions(
     amqp: &Amqp,
+    management: &Management<'_>,
     export: &Export,
     status: &mut genesis::Status,
 ) -> Result<()> {
@@ -207,7 +208,8 @@ async fn check_permissions(
         let message = format!("the permissions of {user} differ from the mesh files");
         status.alarms.push(Alarm::new(Kind::Configuration, message, "run `mesh apply`"));
     }
-    probe::check(amqp, &drifted, status).await;
+    status.alarms.extend(queues::missing_transient(&amqp.layout()?, export));
+    probe::check(amqp, &management.api, &drifted, status).await;
     Ok(())
 }
 

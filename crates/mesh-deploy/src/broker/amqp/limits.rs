@@ -21,6 +21,19 @@ pub(super) fn check_release(release: Option<Release>) -> Result<()> {
     }
 }
 
+/// Returns `definitions` with policies that spare the `foreign` queues. If those would be too long,
+/// it omits the policies, so that other applications cannot block a change of credentials.
+pub(super) fn sparing(
+    definitions: Definitions,
+    foreign: &[&str],
+    limit: Option<usize>,
+) -> Definitions {
+    let spared = definitions.sparing(foreign);
+    let mut patterns = spared.rows("policies").iter().filter_map(|row| row["pattern"].as_str());
+    let is_too_long = patterns.any(|pattern| limit.is_some_and(|limit| pattern.len() > limit));
+    if is_too_long { spared.without_policies() } else { spared }
+}
+
 /// Fails if a pattern is longer than `limit`, or would be during a cutover.
 pub(super) fn check_patterns(definitions: &Definitions, limit: Option<usize>) -> Result<()> {
     let Some(limit) = limit else { return Ok(()) };
@@ -59,6 +72,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn policies_are_left_alone_if_sparing_makes_them_too_long() {
+        let mesh = Definitions::new().policy("v", "p", "^serve", &json!({}));
+        let count = |limit| sparing(mesh.clone(), &["serve.other"], limit).rows("policies").len();
+        assert_eq!([None, Some(100), Some(20)].map(count), [1, 1, 0]);
+    }
 
     #[test]
     fn every_kind_of_pattern_must_fit_the_limit() {

@@ -328,7 +328,8 @@ impl<'a> Management<'a> {
             definitions = keep_fences(definitions, &before, &fences);
         }
         let foreign = before.foreign_queues(&definitions);
-        let definitions = before.adapt(definitions.sparing(&foreign));
+        let definitions =
+            before.adapt(limits::sparing(definitions, &foreign, before.max_pattern_bytes()));
         let nodes = self.api.nodes().await.map_err(api_error)?;
         let legacy = self.amqp.context.files.file().legacy_modules();
         let definitions = placement::choose_types(definitions, &before, &nodes, &legacy);

@@ -7,14 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use futures_util::future::join_all;
 use mesh_admin::genesis::{Alarm, AlarmKind, SkippedCheck, Status};
 use mesh_core::identity::Principal;
 use mesh_core::name::ConsumerName;
+use mesh_core::port::BrokerAccounts as _;
 use mesh_core::tool::ToolRef;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::Mesh;
-use mesh_transport_amqp::management::{Probe, probe};
+use mesh_transport_amqp::management::{ManagementApi, Probe, Verdict, probe};
 use tokio::time::timeout;
 
 use super::Amqp;
@@ -24,8 +24,8 @@ use crate::broker::interface::Broker as _;
 use crate::broker::issued;
 use crate::project::BrokerKind;
 
-const HINT: &str = "the user has the permissions of the mesh files, so check the broker's version \
-    and its authorisation backends against docs/reference/brokers.md";
+const HINT: &str = "the user has the permissions of the mesh files, so compare the broker's version \
+    and limits with docs/reference/brokers.md";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Work {
@@ -45,7 +45,12 @@ impl Work {
 }
 
 /// Adds the refusals to `status`. The `excluded` users are known to have other permissions.
-pub(super) async fn check(amqp: &Amqp, excluded: &[String], status: &mut Status) {
+pub(super) async fn check(
+    amqp: &Amqp,
+    api: &ManagementApi,
+    excluded: &[String],
+    status: &mut Status,
+) {
     let mut accounts = amqp.context.accounts();
     accounts.retain(|account| !excluded.contains(&account.name));
     let mut candidates = BTreeMap::<Work, Vec<_>>::new();
@@ -54,32 +59,28 @@ pub(super) async fn check(amqp: &Amqp, excluded: &[String], status: &mut Status)
             candidates.entry(work).or_default().push((account, probes));
         }
     }
-    let checks = candidates.iter().map(async |(work, candidates)| {
-        (work, timeout(API_TIMEOUT, first_verdict(amqp, *work, candidates)).await.ok().flatten())
-    });
-    for (work, verdict) in join_all(Vec::from_iter(checks)).await {
-        match verdict {
-            Some(Verdict::Allowed) => {}
-            Some(Verdict::Refused(alarm)) => status.alarms.push(alarm),
+    // One login at a time needs the least room under the broker's limits on connections.
+    for (work, candidates) in candidates {
+        let work = work.describe();
+        match timeout(API_TIMEOUT, first_verdict(amqp, api, &candidates)).await.ok().flatten() {
+            Some((_, Verdict::Allowed)) => {}
+            Some((Account { name, .. }, Verdict::Denied(error) | Verdict::NotAdmitted(error))) => {
+                let message = format!("the broker does not let {name} {work}: {error}");
+                status.alarms.push(Alarm::new(AlarmKind::Server, message, HINT));
+            }
             None => status.genesis.unsupported.push(SkippedCheck::Other(format!(
-                "whether modules may {}: no credential in this directory could log in",
-                work.describe()
+                "whether modules may {work}: no credential in this directory could log in"
             ))),
         }
     }
 }
 
-enum Verdict {
-    Allowed,
-    Refused(Alarm),
-}
-
 /// Probes as the first candidate that can log in. A credential may be encrypted, moved or revoked.
-async fn first_verdict(
+async fn first_verdict<'a>(
     amqp: &Amqp,
-    work: Work,
-    candidates: &[(&Account, Vec<Probe>)],
-) -> Option<Verdict> {
+    api: &ManagementApi,
+    candidates: &[(&'a Account, Vec<Probe>)],
+) -> Option<(&'a Account, Verdict)> {
     let address = amqp.endpoint().ok()?;
     for (account, probes) in candidates {
         let login = account.login.as_str();
@@ -88,14 +89,11 @@ async fn first_verdict(
         let Some(credential) = credential.filter(|_| is_active) else { continue };
         let credential = issued::redirect(&credential, &account.principal, &address).ok()?;
         let endpoint = mesh_sdk::Endpoint::from_credential(&credential).ok()?;
+        let is_running = !api.connections(&account.principal).await.ok()?.is_empty();
         match probe(&endpoint, probes).await {
-            Ok(None) => return Some(Verdict::Allowed),
-            Ok(Some(refusal)) => {
-                let name = &account.name;
-                let message =
-                    format!("the broker does not let {name} {}: {refusal}", work.describe());
-                return Some(Verdict::Refused(Alarm::new(AlarmKind::Server, message, HINT)));
-            }
+            // The module's own processes may fill its limit.
+            Ok(Verdict::NotAdmitted(_)) if is_running => {}
+            Ok(verdict) => return Some((account, verdict)),
             Err(_) => {}
         }
     }

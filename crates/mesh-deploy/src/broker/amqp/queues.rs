@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use fancy_regex::Regex;
+use mesh_admin::genesis::{Alarm, AlarmKind};
 use mesh_admin::secrets::SecretStore;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, NodeName};
@@ -68,6 +70,33 @@ pub(super) async fn changes(
         }
     }
     Ok(changes)
+}
+
+/// Reports the queues for calls, locks and subscriptions that a user may read, but that are missing or
+/// lack a binding. The topology has only the durable queues, so its checks omit these.
+pub(super) fn missing_transient(layout: &Definitions, export: &Export) -> Option<Alarm> {
+    let missing = layout.difference(&export.json);
+    // A queue that exists with other arguments, such as a tool's on a cluster, also differs.
+    let absent = &names(missing.rows("queues")) - &names(export.rows("queues"));
+    let unbound = missing.rows("bindings").iter().filter_map(|row| row["destination"].as_str());
+    let mut queues = BTreeSet::from_iter(absent.into_iter().chain(unbound));
+    queues.retain(|queue| {
+        ["serve.", "reply.", "lock.", "live."].iter().any(|it| queue.starts_with(it))
+    });
+    if queues.is_empty() {
+        return None;
+    }
+    // A user without a secret has no queues. The controller may read any.
+    let users = layout.rows("permissions").iter().filter(|row| row["configure"] != ".*");
+    let users = users.filter(|row| export.rows("permissions").any(|actual| actual == *row));
+    let patterns = users.filter_map(|row| row["read"].as_str().filter(|read| !read.is_empty()));
+    let readers = Vec::from_iter(patterns.filter_map(|pattern| Regex::new(pattern).ok()));
+    queues.retain(|queue| readers.iter().any(|reader| reader.is_match(*queue).unwrap_or(false)));
+    (!queues.is_empty()).then(|| {
+        let message =
+            format!("these queues are missing, or lack a binding: {}", abbreviate(queues));
+        Alarm::new(AlarmKind::Missing, message, "run `mesh apply`")
+    })
 }
 
 /// Returns whether services have consumed events from the virtual host with only a URL.

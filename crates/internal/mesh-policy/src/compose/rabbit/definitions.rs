@@ -200,6 +200,13 @@ impl Definitions {
         self
     }
 
+    /// Removes all policies.
+    #[must_use]
+    pub fn without_policies(mut self) -> Self {
+        self.sections.remove("policies");
+        self
+    }
+
     /// Replaces each row of `permissions` with the result of `change`.
     #[must_use]
     pub fn map_permissions(mut self, change: impl Fn(&Value) -> Value) -> Self {

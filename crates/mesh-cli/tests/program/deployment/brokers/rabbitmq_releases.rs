@@ -99,6 +99,27 @@ async fn broker_that_refuses_the_modules_is_not_healthy_but_still_revokes() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
+async fn status_reports_what_else_keeps_a_caller_from_working() {
+    let mesh = with_tool("hindered").await;
+    let (project, api, vhost) = (&mesh.project, mesh.host.management(), mesh.host.name());
+    project.ok(&[INSTALL]);
+    api.delete(&["queues", vhost, "reply.hindered.mail"]).await.unwrap();
+    let tool = "serve.shop.echo";
+    api.delete(&["bindings", vhost, "e", "mesh.rpc", "q", tool, tool]).await.unwrap();
+    assert_contains!(project.any_status(), "lack a binding: reply.hindered.mail, serve.shop.echo");
+    project.ok(&["apply"]);
+    assert_contains!(project.ok(&["status"]), "\nhealthy");
+
+    let limit = ["user-limits", "hindered.mail", "max-connections"];
+    api.put(&limit, &json!({ "value": 0 })).await.unwrap();
+    assert_contains!(project.any_status(), "not let hindered.mail call tools", "limit");
+    api.put(&limit, &json!({ "value": 2 })).await.unwrap();
+    let _mail = start(&mesh, "mail").await;
+    assert_contains!(project.ok(&["status"]), "\nhealthy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
 async fn long_pattern_is_shortened_or_refused_and_never_widens_access() {
     let mesh = OnRabbit::new("pattern").await;
     let project = &mesh.project;
