@@ -13,7 +13,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Obstacle {
     LockMissing,
-    /// The lock's node is down, and the election queue, which would stand in for it, is missing.
+    /// The lock's node is down, and the election queue, which would replace it, is missing.
     ElectionMissing,
     /// The election lock does not answer, or is not released.
     ElectionBlocked,

@@ -1,6 +1,6 @@
 //! A proxy that gives a node the rules of newer releases than the tests can install.
 //!
-//! It stands in front of both AMQP and the management API. Where it can, it alters a request so that
+//! It forwards both AMQP and the management API. Where it can, it alters a request so that
 //! the node itself refuses it, with its own error and after the same partial work.
 
 use std::collections::BTreeMap;
