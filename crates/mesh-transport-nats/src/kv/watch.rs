@@ -24,8 +24,6 @@ const SNAPSHOT_CONCURRENCY: u64 = 16;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum expected delay between storing a message and republishing it.
 const REPUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Capacity of [`Watcher::deleted`].
-const MAX_DELETED: usize = 65_536;
 
 pub(super) async fn watch(
     bucket: Arc<BucketStream>,
@@ -44,7 +42,7 @@ pub(super) async fn watch(
         bucket,
         updates,
         sequence: range.last_seq,
-        deleted: HashSet::new(),
+        present: HashSet::new(),
         expected: None,
     };
     Ok(Box::pin(stream::try_unfold(watcher, |mut watcher| async {
@@ -115,8 +113,8 @@ struct Watcher {
     phase: Phase,
     /// The last sequence number covered by the snapshot or by an update.
     sequence: u64,
-    /// Deleted keys, so that the expiry of a delete marker is not reported as a second removal.
-    deleted: HashSet<StoreKey>,
+    /// The keys that were last reported as written. What expires under another key is a delete marker.
+    present: HashSet<StoreKey>,
     /// A sequence number that the server has stored, and the deadline for receiving it.
     expected: Option<(u64, Instant)>,
 }
@@ -142,6 +140,9 @@ impl Watcher {
                 Phase::CatchingUp(_) | Phase::Live => self.receive().await?,
             };
             if let Some(change) = change {
+                if let Change::Written(key, _) = &change {
+                    self.present.insert(key.clone());
+                }
                 return Ok(change);
             }
         }
@@ -167,16 +168,13 @@ impl Watcher {
         let Some(key) = key else { return Ok(None) };
         Ok(match kind {
             UpdateKind::Put(value) => {
-                self.deleted.remove(&key);
                 Some(Change::Written(key, Entry { value, revision: Revision(sequence) }))
             }
             UpdateKind::Delete => {
-                if self.deleted.len() < MAX_DELETED {
-                    self.deleted.insert(key.clone());
-                }
+                self.present.remove(&key);
                 Some(Change::Removed(key))
             }
-            UpdateKind::Expire => (!self.deleted.remove(&key)).then_some(Change::Removed(key)),
+            UpdateKind::Expire => self.present.remove(&key).then_some(Change::Removed(key)),
         })
     }
 

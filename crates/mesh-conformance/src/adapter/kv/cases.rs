@@ -476,6 +476,9 @@ async fn watch_yields_changes_in_order(fixture: &StoreFixture) -> CaseResult {
 
 async fn watch_reports_expiry(fixture: &StoreFixture) -> CaseResult {
     let bucket = fixture.open().await?;
+    // A store may keep a marker of this removal, whose expiry is not a change.
+    bucket.put("removed", "1").await?;
+    let _ = bucket.store.remove(&key("removed")?, None).await?;
     let mut watch = fixture.watch(&bucket).await?;
     watch.initial_entries().await?;
     bucket.put("long-lived", "1").await?;
