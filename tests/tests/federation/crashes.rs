@@ -74,7 +74,9 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
         // read before the notice that reports missed events.
         let read_task = async {
             let mut received_after_crash = 0;
-            while received_after_crash < 10 {
+            // A notice is not ordered relative to events, so the next ones can overtake it.
+            let mut unreported_gap = None;
+            while received_after_crash < 10 || unreported_gap.is_some() {
                 let Ok(item) = tokio::time::timeout(TIMEOUT, watch.next()).await else {
                     assert_eq!(
                         emitted_at_restart.load(Ordering::SeqCst),
@@ -87,16 +89,18 @@ async fn watch_resumes_and_reports_gap(backend: Backend) {
                     WatchEvent::Event(body) => {
                         let number: u32 = body.decode().unwrap();
                         assert!(number > last, "{number} came after {last}");
-                        assert!(
-                            number == last + 1 || notified,
-                            "unreported gap between {last} and {number}"
-                        );
+                        if number != last + 1 && !notified {
+                            unreported_gap.get_or_insert(number);
+                        }
+                        if let Some(end) = unreported_gap {
+                            assert!(number < end + 100, "unreported gap before {end}");
+                        }
                         (last, notified) = (number, false);
                         received_after_crash +=
                             u32::from(number > emitted_at_restart.load(Ordering::SeqCst));
                     }
                     WatchEvent::Missed { .. } => {
-                        notified = true;
+                        (notified, unreported_gap) = (true, None);
                         gaps += 1;
                     }
                     WatchEvent::Ended(reason) => panic!("after crash {crash}: {reason:?}"),
