@@ -1,11 +1,13 @@
 //! The [`BrokerAccounts`] port on the management API of RabbitMQ or LavinMQ.
 
+mod connections;
 mod http;
 mod pattern;
 mod probe;
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -16,20 +18,18 @@ use mesh_core::port::{
     Remains, Restrictions, TransportError,
 };
 use mesh_core::topology::{AmqpArgument, AmqpExchange, ConsumerRef};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
+use self::connections::{StaleDetector, TRACKING_DELAY};
 use self::http::Http;
 use self::pattern::{Exclusion, may_match};
-pub use self::probe::{Probe, Verdict, probe};
+pub use self::probe::{Probe, Verdict};
 pub use crate::release::Release;
 
 const EVENTS: &str = AmqpExchange::Events.as_str();
-/// An upper bound for the time until the broker lists a new connection, which is about 2 ms.
-const TRACKING_DELAY: Duration = Duration::from_millis(50);
-/// How often to check whether a failed request has closed its connections nevertheless.
-const CLOSE_POLLS: u32 = 20;
 /// How often to repeat a failed request that has left some of its connections open.
 const CLOSE_RETRIES: u32 = 5;
 /// The maximum number of concurrent requests.
@@ -57,6 +57,7 @@ pub struct ManagementApi {
     http: Http,
     vhost: String,
     controller: String,
+    stale: Arc<Mutex<StaleDetector>>,
 }
 
 /// A user's resource permissions, or its topic permissions for `exchange`.
@@ -68,13 +69,6 @@ struct Permissions {
     configure: Option<String>,
     write: String,
     read: String,
-}
-
-#[derive(Deserialize)]
-struct Connection {
-    name: String,
-    user: String,
-    vhost: String,
 }
 
 impl ManagementApi {
@@ -93,6 +87,7 @@ impl ManagementApi {
             http: Http::from_file(path)?,
             vhost: vhost.to_owned(),
             controller: "substrate".to_owned(),
+            stale: Arc::default(),
         })
     }
 
@@ -250,7 +245,7 @@ impl ManagementApi {
     /// # Errors
     /// The errors of [`definitions`](Self::definitions).
     pub async fn connected_users(&self) -> Result<Vec<String>, TransportError> {
-        let all: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
+        let all = self.all_connections().await?;
         Ok(all.into_iter().filter(|it| it.vhost == self.vhost).map(|it| it.user).collect())
     }
 
@@ -338,21 +333,6 @@ impl ManagementApi {
         self.http.delete(&["topic-permissions", &self.vhost, &name]).await
     }
 
-    /// Returns whether the user's connections with these names end within about a second.
-    async fn wait_until_closed(
-        &self,
-        user: &Principal,
-        names: &[String],
-    ) -> Result<bool, TransportError> {
-        for _ in 0..CLOSE_POLLS {
-            tokio::time::sleep(TRACKING_DELAY).await;
-            if !self.connections(user).await?.iter().any(|name| names.contains(name)) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-
     async fn publishers(&self) -> Result<Vec<Publisher>, TransportError> {
         let users: Vec<Permissions> = self.list(&["vhosts", &self.vhost, "permissions"]).await?;
         let topics: Vec<Permissions> =
@@ -377,13 +357,6 @@ impl ManagementApi {
         publishers
             .retain(|publisher| publisher.connected || administrator["name"] != publisher.user);
         Ok(publishers)
-    }
-
-    /// Returns the names of a user's connections. Unlike this list, that of all connections lags by
-    /// several seconds on recent releases.
-    async fn connections_of(&self, user: &str) -> Result<Vec<String>, TransportError> {
-        let all: Vec<Connection> = self.http.get(&["connections", "username", user], None).await?;
-        Ok(all.into_iter().filter(|c| c.vhost == self.vhost).map(|c| c.name).collect())
     }
 }
 
@@ -425,7 +398,7 @@ impl BrokerAccounts for ManagementApi {
         self.http.put(&["permissions", &self.vhost, &name], &body).await?;
         // The broker responds before it closes them. A frozen client takes longer than this waits.
         if !closing.is_empty() {
-            self.wait_until_closed(user, &closing).await?;
+            self.wait_until_closed(&name, &closing).await?;
         }
         // Every connection that has cached the old permissions must be listed from now on.
         if restrictions != Restrictions::default() {
@@ -440,8 +413,9 @@ impl BrokerAccounts for ManagementApi {
 
     /// Closes by user, because closing by name fails until a connection appears in the statistics.
     async fn disconnect(&self, user: &Principal) -> Result<(), TransportError> {
-        let open = self.connections(user).await?;
-        let path = ["connections", "username", &self.user_name(user)];
+        let name = self.user_name(user);
+        let open = self.connections_of(&name).await?;
+        let path = ["connections", "username", &name];
         for _ in 0..CLOSE_RETRIES {
             // The request fails with status 500 if a connection ends by itself meanwhile, as a
             // client's second one does. It then skips the rest, such as those of a replica.
@@ -450,7 +424,7 @@ impl BrokerAccounts for ManagementApi {
                 result => return result,
             }
             // Repeating it is the last resort, because that also closes the new connections.
-            if self.wait_until_closed(user, &open).await? {
+            if self.wait_until_closed(&name, &open).await? {
                 return Ok(());
             }
         }
@@ -544,7 +518,7 @@ impl BrokerAccounts for ManagementApi {
             let detail = "a node reports no statistics, because it is stopped or has just started";
             return Err(self.http.error(ErrorKind::Disconnected, detail.to_owned()));
         };
-        let connections: Vec<Connection> = self.http.get(&["connections"], CURRENT).await?;
+        let connections = self.all_connections().await?;
         let connections = connections.into_iter().map(|connection| connection.user).collect();
         Ok(Activity { connections, connections_created, uptime: Duration::from_millis(uptime) })
     }

@@ -10,10 +10,13 @@ use mesh_core::topology::AmqpRoute;
 use mesh_transport_util::{Endpoint, deadline};
 use tokio::time::Instant;
 
+use super::ManagementApi;
 use crate::options::AmqpOptions;
 use crate::session::{Session, declare_passive};
 
 const INSPECT: Operation = Operation::Inspect;
+/// One publishes, and one consumes.
+const SESSION_CONNECTIONS: usize = 2;
 
 /// A request that a client makes in the course of its work.
 #[derive(Debug, Clone)]
@@ -32,32 +35,61 @@ pub enum Verdict {
     Denied(TransportError),
     /// The broker has accepted the password but not the connection, for example at a limit.
     NotAdmitted(TransportError),
+    /// The same, while the user has connections, which may themselves fill its limit.
+    NoRoom,
 }
 
-/// Logs in at `endpoint`, and makes the probes until the broker denies one.
-///
-/// # Errors
-/// Fails if the broker is unreachable, or does not accept the password.
-pub async fn probe(endpoint: &Endpoint, probes: &[Probe]) -> Result<Verdict, TransportError> {
-    // Otherwise, a cutover would take this for a process that needs a restart.
-    let options = AmqpOptions { cutover: true, ..AmqpOptions::default() };
-    let session = match Session::open(1, endpoint, &options).await {
-        Err(error) if is_not_allowed(&error) => return Ok(Verdict::NotAdmitted(error)),
-        opened => opened?,
-    };
-    let deadline = deadline(options.connect_timeout);
-    let mut verdict = Verdict::Allowed;
+impl ManagementApi {
+    /// Logs in at `endpoint`, and makes the probes until the broker denies one.
+    ///
+    /// # Errors
+    /// Fails if the broker or its API is unreachable, or does not accept the password.
+    pub async fn probe(
+        &self,
+        endpoint: &Endpoint,
+        probes: &[Probe],
+    ) -> Result<Verdict, TransportError> {
+        let user = self.user_name(&endpoint.principal);
+        let others = self.connections_of(&user).await?;
+        // Otherwise, a cutover would take this for a process that needs a restart.
+        let options = AmqpOptions { cutover: true, ..AmqpOptions::default() };
+        let session = match Session::open(1, endpoint, &options).await {
+            Err(error) if is_not_allowed(&error) => {
+                // A command that has just ended can still be listed.
+                let have_ended = self.wait_until_closed(&user, &others).await?;
+                return Ok(if have_ended { Verdict::NotAdmitted(error) } else { Verdict::NoRoom });
+            }
+            opened => opened?,
+        };
+        let deadline = deadline(options.connect_timeout);
+        let verdict = first_denial(&session, probes, deadline).await;
+
+        // A connection that ends before it is listed can stay listed, and use up the user's limit.
+        let is_new = |name: &String| !others.contains(name);
+        let is_listed =
+            |names: &[String]| names.iter().filter(|it| is_new(it)).count() >= SESSION_CONNECTIONS;
+        let listed = self.wait_for_connections(&user, is_listed).await;
+        session.close(deadline).await;
+        // The next probe needs their room.
+        self.wait_until_closed(&user, &Vec::from_iter(listed?.into_iter().filter(is_new))).await?;
+        Ok(verdict.map_or(Verdict::Allowed, Verdict::Denied))
+    }
+}
+
+/// Other failures, such as a missing queue, have their own checks.
+async fn first_denial(
+    session: &Session,
+    probes: &[Probe],
+    deadline: Instant,
+) -> Option<TransportError> {
     for probe in probes {
-        // Other failures, such as a missing queue, have their own checks.
-        if let Err(error) = run(&session, probe, deadline).await
+        if let Err(error) = run(session, probe, deadline).await
             && error.kind() == ErrorKind::Denied
         {
-            verdict = Verdict::Denied(error);
-            break;
+            return Some(error);
         }
     }
-    session.close(deadline).await;
-    Ok(verdict)
+    None
 }
 
 /// Returns whether the broker has answered `NOT_ALLOWED`, which follows only a successful login.

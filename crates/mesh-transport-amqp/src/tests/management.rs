@@ -1,14 +1,14 @@
 //! The management API. Each test has its own users, because a node's tests share them.
 
 use mesh_core::port::{BrokerAccounts as _, Processes, Restrictions, TransportError};
-use mesh_tests::servers::Certificate;
+use mesh_tests::servers::{Certificate, Direction, Proxy};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use super::connect::Peer;
 use super::*;
-use crate::management::ManagementApi;
+use crate::management::{ManagementApi, Verdict};
 
 fn open(url: &str, pin: Option<&str>, vhost: &str) -> Result<ManagementApi, TransportError> {
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -93,6 +93,59 @@ async fn users_are_listed_disconnected_and_removed_by_virtual_host() {
         let account = fixture.host.management().find(&["users", name]).await.unwrap();
         assert_eq!(account.is_some(), is_kept);
     }
+}
+
+#[tokio::test]
+#[ignore = "full tier"]
+async fn full_tier_frozen_client_of_a_removed_user_does_not_stay_listed() {
+    let (fixture, api) = start().await;
+    let user = fixtures::module("n1", "frozen");
+    fixture.add(account("n1.frozen").all_permissions()).await;
+    let proxy = Proxy::start(fixture.address).await.unwrap();
+    let credential = fixture.credential_at("n1.frozen", proxy.address());
+    let endpoint = Endpoint::from_credential(&credential).unwrap();
+    // A missed heartbeat would end the connection too early.
+    let options = AmqpOptions { heartbeat: Duration::from_secs(60), ..AmqpOptions::default() };
+    let _frozen = Session::open(1, &endpoint, &options).await.unwrap();
+    fixture.add(account("n1.awake").all_permissions()).await;
+    let _awake = session(&fixture, "n1.awake").await;
+    poll_api(async || api.connected_users().await.unwrap().len() == 4).await;
+
+    proxy.stall(Direction::ToClient);
+    fixture.host.management().delete(&["users", "n1.frozen"]).await.unwrap();
+    // The broker gives the client 30 s to confirm the close.
+    let closed = async {
+        while !api.connections(&user).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(api.connections(&fixtures::module("n1", "awake")).await.unwrap().len(), 2);
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), closed).await.unwrap();
+    assert_eq!(api.connected_users().await.unwrap(), ["n1.awake"; 2]);
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn probe_stays_connected_until_it_is_listed_and_returns_once_it_is_not() {
+    let (fixture, real) = start().await;
+    fixture.add(account("n1.probed").all_permissions()).await;
+    let endpoint = Endpoint::from_credential(&fixture.credential("n1.probed")).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let late = open(&format!("http://a:b@{}", listener.local_addr().unwrap()), None, "v").unwrap();
+    let serve = async {
+        for (open, listed) in [(0, 0), (2, 2), (0, 0)] {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            assert!(socket.read(&mut [0; 4096]).await.unwrap() > 0);
+            let count = async || real.connections(&endpoint.principal).await.unwrap().len();
+            poll_api(async || count().await == open).await;
+            let entry = |name: u8| json!({ "name": name.to_string(), "user": "", "vhost": "v" });
+            let list = Value::from_iter((0..listed).map(entry));
+            let response = format!("HTTP/1.1 200 -\r\nconnection: close\r\n\r\n{list}");
+            socket.write_all(response.as_bytes()).await.unwrap();
+        }
+    };
+    let ((), verdict) = wait(async { tokio::join!(serve, late.probe(&endpoint, &[])) }).await;
+    assert!(matches!(verdict, Ok(Verdict::Allowed)), "{verdict:?}");
 }
 
 #[tokio::test]

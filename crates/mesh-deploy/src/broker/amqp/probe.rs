@@ -6,15 +6,17 @@
 //! because the comparison shows that the others have permissions of the same form.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use mesh_admin::genesis::{Alarm, AlarmKind, SkippedCheck, Status};
 use mesh_core::identity::Principal;
 use mesh_core::name::ConsumerName;
-use mesh_core::port::BrokerAccounts as _;
+use mesh_core::port::TransportError;
 use mesh_core::tool::ToolRef;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::Mesh;
-use mesh_transport_amqp::management::{ManagementApi, Probe, Verdict, probe};
+use mesh_sdk::Endpoint;
+use mesh_transport_amqp::management::{ManagementApi, Probe, Verdict};
 use tokio::time::timeout;
 
 use super::Amqp;
@@ -44,6 +46,25 @@ impl Work {
     }
 }
 
+/// Why a kind of work has no verdict.
+enum Unchecked {
+    NoCredential,
+    NoRoom(String),
+    Failed(String, TransportError),
+    TimedOut,
+}
+
+impl fmt::Display for Unchecked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NoCredential => f.write_str("this directory has no readable credential of one"),
+            Self::NoRoom(user) => write!(f, "{user} is connected, and has no room under its limit"),
+            Self::Failed(user, error) => write!(f, "the check as {user} failed: {error}"),
+            Self::TimedOut => write!(f, "the broker did not answer within {API_TIMEOUT:?}"),
+        }
+    }
+}
+
 /// Adds the refusals to `status`. The `excluded` users are known to have other permissions.
 pub(super) async fn check(
     amqp: &Amqp,
@@ -62,42 +83,49 @@ pub(super) async fn check(
     // One login at a time needs the least room under the broker's limits on connections.
     for (work, candidates) in candidates {
         let work = work.describe();
-        match timeout(API_TIMEOUT, first_verdict(amqp, api, &candidates)).await.ok().flatten() {
-            Some((_, Verdict::Allowed)) => {}
-            Some((Account { name, .. }, Verdict::Denied(error) | Verdict::NotAdmitted(error))) => {
+        let verdict = timeout(API_TIMEOUT, first_refusal(amqp, api, &candidates)).await;
+        match verdict.unwrap_or(Err(Unchecked::TimedOut)) {
+            Ok(None) => {}
+            Ok(Some((Account { name, .. }, error))) => {
                 let message = format!("the broker does not let {name} {work}: {error}");
                 status.alarms.push(Alarm::new(AlarmKind::Server, message, HINT));
             }
-            None => status.genesis.unsupported.push(SkippedCheck::Other(format!(
-                "whether modules may {work}: no credential in this directory could log in"
-            ))),
+            Err(reason) => {
+                let check = format!("whether modules may {work}: {reason}");
+                status.genesis.unsupported.push(SkippedCheck::Other(check));
+            }
         }
     }
 }
 
-/// Probes as the first candidate that can log in. A credential may be encrypted, moved or revoked.
-async fn first_verdict<'a>(
+/// Probes as the first candidate that can log in, and returns it if the broker refuses its work.
+async fn first_refusal<'a>(
     amqp: &Amqp,
     api: &ManagementApi,
     candidates: &[(&'a Account, Vec<Probe>)],
-) -> Option<(&'a Account, Verdict)> {
-    let address = amqp.endpoint().ok()?;
+) -> Result<Option<(&'a Account, TransportError)>, Unchecked> {
+    let mut reason = Unchecked::NoCredential;
     for (account, probes) in candidates {
-        let login = account.login.as_str();
-        let is_active = amqp.context.secret(login).ok()?.is_some_and(|it| it.state.is_active());
-        let credential = issued::read(&account.file, account, BrokerKind::Amqp);
-        let Some(credential) = credential.filter(|_| is_active) else { continue };
-        let credential = issued::redirect(&credential, &account.principal, &address).ok()?;
-        let endpoint = mesh_sdk::Endpoint::from_credential(&credential).ok()?;
-        let is_running = !api.connections(&account.principal).await.ok()?.is_empty();
-        match probe(&endpoint, probes).await {
-            // The module's own processes may fill its limit.
-            Ok(Verdict::NotAdmitted(_)) if is_running => {}
-            Ok(verdict) => return Some((account, verdict)),
-            Err(_) => {}
-        }
+        let Some(endpoint) = endpoint_of(amqp, account) else { continue };
+        reason = match api.probe(&endpoint, probes).await {
+            Ok(Verdict::Allowed) => return Ok(None),
+            Ok(Verdict::Denied(error) | Verdict::NotAdmitted(error)) => {
+                return Ok(Some((account, error)));
+            }
+            Ok(Verdict::NoRoom) => Unchecked::NoRoom(account.name.clone()),
+            Err(error) => Unchecked::Failed(account.name.clone(), error),
+        };
     }
-    None
+    Err(reason)
+}
+
+/// Returns `None` if the credential is encrypted, moved or revoked.
+fn endpoint_of(amqp: &Amqp, account: &Account) -> Option<Endpoint> {
+    amqp.context.secret(account.login.as_str()).ok()?.filter(|it| it.state.is_active())?;
+    let credential = issued::read(&account.file, account, BrokerKind::Amqp)?;
+    let address = amqp.endpoint().ok()?;
+    let credential = issued::redirect(&credential, &account.principal, &address).ok()?;
+    Endpoint::from_credential(&credential).ok()
 }
 
 /// Returns the requests that one event or one call of this user takes, for each kind of its work.

@@ -4,6 +4,7 @@ use mesh_core::port::ErrorKind;
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, RequestError, ToolCall};
 use mesh_tests::servers::rabbit::{self, Rules, RulesProxy};
+use mesh_tests::wait::poll_api;
 use serde_json::json;
 
 use super::super::rabbitmq::OnRabbit;
@@ -110,12 +111,14 @@ async fn status_reports_what_else_keeps_a_caller_from_working() {
     project.ok(&["apply"]);
     assert_contains!(project.ok(&["status"]), "\nhealthy");
 
+    let listed = async || api.get(&["connections", "username", "hindered.mail"]).await.unwrap();
+    poll_api(async || listed().await == json!([])).await;
     let limit = ["user-limits", "hindered.mail", "max-connections"];
     api.put(&limit, &json!({ "value": 0 })).await.unwrap();
     assert_contains!(project.any_status(), "not let hindered.mail call tools", "limit");
     api.put(&limit, &json!({ "value": 2 })).await.unwrap();
     let _mail = start(&mesh, "mail").await;
-    assert_contains!(project.ok(&["status"]), "\nhealthy");
+    assert_contains!(project.ok(&["status"]), "hindered.mail is connected, and", "\nhealthy");
 }
 
 #[tokio::test(flavor = "multi_thread")]

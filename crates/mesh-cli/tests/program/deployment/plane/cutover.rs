@@ -145,7 +145,8 @@ async fn full_tier_revoked_module_gets_a_new_secret_in_every_phase() {
     ] {
         let leaked = revoke_web(&plane);
         block_until(|| {
-            let mut run = plane.project.command(&["cutover", command, "--timeout 10s --json"]);
+            // It takes 20 s to recognise a revoked connection that RabbitMQ keeps listing.
+            let mut run = plane.project.command(&["cutover", command, "--timeout 30s --json"]);
             let output = text(&run.output().unwrap().stdout);
             if output.contains(&format!(r#""phase":"{phase}""#)) { Ok(()) } else { Err(output) }
         });
