@@ -6,13 +6,16 @@ use std::fs;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::PullConsumer;
 use async_nats::jetstream::{self, Context};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use lapin::options::{BasicPublishOptions, QueueDeclareOptions};
+use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, Connection};
 use mesh_manifest::ModuleManifest;
-use mesh_sdk::{Broker, Endpoint};
+use mesh_sdk::core::event::ExtraHeaders;
+use mesh_sdk::{Broker, Endpoint, OutgoingEvent};
 use mesh_service::standalone::{self, Registration};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{Account, RabbitConfig, RabbitServer};
@@ -49,22 +52,26 @@ pub(crate) async fn run() -> Result {
     install::ensure_rabbitmq()?;
     let port = Port::reserve()?;
     let rabbitmq = RabbitServer::launch(RabbitConfig::new().plain_listener(port.address())).await?;
-    println!("| Route | Distance | Bridge | Hand-written | Ratio (range) |\n|---|---|--:|--:|--:|");
+    println!("| Route | Headers | Distance | Bridge | Hand-written | Ratio (range) |");
+    println!("|---|--:|---|--:|--:|--:|");
     for (name, route) in [
         ("Incoming, in order", Route::Incoming { concurrency: 1 }),
         ("Incoming, `concurrency = 32`", Route::Incoming { concurrency: 32 }),
         ("Outgoing", Route::Outgoing),
     ] {
-        for (distance, delay) in [("Loopback", None), ("5 ms", Some(Duration::from_millis(5)))] {
+        let far = Some(Duration::from_millis(5));
+        for (headers, distance, delay) in
+            [(0, "Loopback", None), (10, "Loopback", None), (0, "5 ms", far)]
+        {
             let mut rounds = Vec::new();
             for _ in 0..ROUNDS {
-                let sample = |forwarder| sample(&rabbitmq, &port, route, forwarder, delay);
+                let sample = |forwarder| sample(&rabbitmq, &port, route, headers, forwarder, delay);
                 rounds.push([
                     sample(Forwarder::Bridge).await?,
                     sample(Forwarder::HandWritten).await?,
                 ]);
             }
-            println!("| {name} | {distance} | {} |", compare(&rounds));
+            println!("| {name} | {headers} | {distance} | {} |", compare(&rounds));
         }
     }
     Ok(())
@@ -75,6 +82,7 @@ async fn sample(
     rabbitmq: &RabbitServer,
     port: &Port,
     route: Route,
+    headers: usize,
     forwarder: Forwarder,
     delay: Option<Duration>,
 ) -> Result<f64> {
@@ -86,7 +94,7 @@ async fn sample(
     };
     let mut addresses = [port.address(), nats.address()];
     let (_connection, channel, jetstream) = connect(&urls(addresses)).await?;
-    fill(route, &channel, &nats.url().parse()?).await?;
+    fill(route, headers, &channel, &nats.url().parse()?).await?;
 
     let mut proxies = Vec::new();
     if let Some(delay) = delay {
@@ -118,15 +126,26 @@ async fn connect([amqp, nats]: &[String; 2]) -> Result<(Connection, Channel, Con
     Ok((connection, channel, jetstream::new(async_nats::connect(nats).await?)))
 }
 
-async fn send(channel: &Channel, body: &[u8]) -> Result {
+async fn send<'a>(
+    channel: &Channel,
+    headers: impl Iterator<Item = (&'a str, &'a str)> + Send,
+    body: &[u8],
+) -> Result {
+    let mut table = FieldTable::default();
+    for (name, value) in headers {
+        table.insert(name.into(), AMQPValue::LongString(value.into()));
+    }
     let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-    let persistent = BasicProperties::default().with_delivery_mode(2);
+    let mut persistent = BasicProperties::default().with_delivery_mode(2);
+    if !table.inner().is_empty() {
+        persistent = persistent.with_headers(table);
+    }
     channel.basic_publish("".into(), QUEUE.into(), options, body, persistent).await?.await?;
     Ok(())
 }
 
 /// Creates the queue, the stream and a consumer, and puts a backlog on the route's side.
-async fn fill(route: Route, channel: &Channel, nats: &Endpoint) -> Result {
+async fn fill(route: Route, headers: usize, channel: &Channel, nats: &Endpoint) -> Result {
     channel.queue_declare(QUEUE.into(), QueueDeclareOptions::durable(), <_>::default()).await?;
     let name = if matches!(route, Route::Outgoing) { "shop-to-rabbitmq" } else { "stock" };
     let manifest = format!(
@@ -138,10 +157,17 @@ async fn fill(route: Route, channel: &Channel, nats: &Endpoint) -> Result {
 
     let shop = Broker::builder(connect(standalone::module(&"shop".parse()?)).await?).build()?;
     let order = json!({ "note": "x".repeat(245) });
+    let mut extra = ExtraHeaders::default();
+    for index in 0..headers {
+        extra.insert(&format!("x-header-{index}"), &format!("{index:036}"))?;
+    }
+    let event = OutgoingEvent::try_from("placed")?.extra_headers(extra.clone());
     let add = |_| async {
         match route {
-            Route::Incoming { .. } => send(channel, order.to_string().as_bytes()).await,
-            Route::Outgoing => Ok(shop.publish("placed", &order).await.map(drop)?),
+            Route::Incoming { .. } => {
+                send(channel, extra.iter(), order.to_string().as_bytes()).await
+            }
+            Route::Outgoing => Ok(shop.publish(event.clone(), &order).await.map(drop)?),
         }
     };
     stream::iter(0..BACKLOG).map(add).buffer_unordered(IN_FLIGHT).try_collect().await
@@ -177,7 +203,8 @@ async fn measure(route: Route, channel: &Channel, jetstream: &Context) -> Result
 async fn run_bridge(route: Route, [amqp, nats]: &[String; 2]) -> Result {
     let route = match route {
         Route::Incoming { concurrency } => {
-            format!("[[to_mesh]]\ntake = 'q'\nevent = 'placed'\nconcurrency = {concurrency}")
+            let route = "take = 'q'\nfor = 'stock'\nevent = 'placed'";
+            format!("[[to_mesh]]\n{route}\nconcurrency = {concurrency}")
         }
         Route::Outgoing => {
             "[[to_rabbitmq]]\nevent = 'shop.placed'\nto = { exchange = '', key = 'q' }".to_owned()
@@ -191,8 +218,8 @@ async fn run_bridge(route: Route, [amqp, nats]: &[String; 2]) -> Result {
     Ok(command.status().await.map(drop)?)
 }
 
-/// Acknowledges each message once the other side has confirmed it. It adds no headers, checks no JSON,
-/// and does not wait for NATS to confirm an acknowledgement.
+/// Acknowledges each message once the other side has confirmed it. It copies the sender's headers but
+/// adds none, checks no JSON, and does not wait for NATS to confirm an acknowledgement.
 async fn run_hand_written(route: Route, urls: &[String; 2]) -> Result {
     let (_connection, channel, jetstream) = connect(urls).await?;
     match route {
@@ -201,7 +228,16 @@ async fn run_hand_written(route: Route, urls: &[String; 2]) -> Result {
             let messages =
                 channel.basic_consume(QUEUE.into(), "".into(), <_>::default(), <_>::default());
             let forward = async |message: lapin::message::Delivery| {
-                jetstream.publish("mesh.events.shop.placed", message.data.into()).await?.await?;
+                let mut headers = HeaderMap::new();
+                for (name, value) in message.properties.headers().iter().flatten() {
+                    let value = value.as_long_string().ok_or("a header is not text")?;
+                    headers.insert(name.as_str(), value.to_string());
+                }
+                let subject = "mesh.events.shop.placed";
+                jetstream
+                    .publish_with_headers(subject, headers, message.data.into())
+                    .await?
+                    .await?;
                 Ok(message.acker.ack(<_>::default()).await.map(drop)?)
             };
             messages
@@ -216,7 +252,12 @@ async fn run_hand_written(route: Route, urls: &[String; 2]) -> Result {
             let consumer: PullConsumer = events.create_consumer(config).await?;
             let mut events = consumer.messages().await?;
             while let Some(event) = events.try_next().await? {
-                send(&channel, &event.payload).await?;
+                let headers = Vec::from_iter(
+                    (event.headers.iter().flat_map(HeaderMap::iter))
+                        .map(|(name, values)| (name.as_ref(), values[0].as_str()))
+                        .filter(|(name, _): &(&str, _)| name.starts_with("x-header-")),
+                );
+                send(&channel, headers.into_iter(), &event.payload).await?;
                 event.ack().await?;
             }
             Ok(())

@@ -440,6 +440,23 @@ diagnostic_kinds! {
     #[error("no module consumes {0}")]
     UnconsumedEvent(EventName) => "unconsumed-event",
         "add it to a module's `consumes` if it should be handled";
+    /// A `for` names a module that would not receive one of its events.
+    #[error("a bridge takes a queue for {successor}, which does not consume {event}")]
+    UnreceivedEvent {
+        /// The module that inherits the queue.
+        successor: ModuleName,
+        /// The event's full name.
+        event: String,
+    } => "unreceived-event",
+        "correct `for`, or assign that module to a node with the event in its `consumes`";
+    /// A bridge's manifest has a `for` that its assignment lacks.
+    #[error("the assignment of {module} does not say for which modules its bridge takes queues")]
+    MissingSuccessors {
+        /// The bridge's module.
+        module: ModuleName,
+        /// The key that the assignment needs, as TOML.
+        line: String,
+    } => "missing-for";
     /// A requirement that no module meets.
     #[error("{} {provision}", missing_provider(from.as_ref()))]
     MissingProvider {
@@ -583,6 +600,7 @@ impl DiagnosticKind {
                 Self::UnknownSdk { suggestion: Some(suggestion), .. } => {
                     return did_you_mean(suggestion);
                 }
+                Self::MissingSuccessors { line, .. } => return format!("give it `{line}`").into(),
                 Self::MissingKey(key) => return format!("add `{key} = …`").into(),
                 Self::WrongType { hint, .. } => return (*hint).into(),
                 Self::Name { error, .. } => name_hint(error),

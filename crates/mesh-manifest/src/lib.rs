@@ -15,6 +15,7 @@ mod run;
 mod sdk;
 mod servers;
 mod source;
+mod successors;
 
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use realms::{Component, Realm};
 pub use run::{Artefact, ArtefactError, Readiness, Run, SecretSource};
 pub use sdk::{BRIDGE_SDK, BUILT_IN_SDK, BrokerKind, Sdk, SdkCapability};
 pub use servers::ClusterMember;
+pub use successors::successors_toml;
 
 /// The maximum size of a manifest or mesh file, in bytes.
 pub const MAX_FILE_BYTES: usize = 1024 * 1024;

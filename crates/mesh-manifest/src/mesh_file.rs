@@ -1,6 +1,6 @@
 //! The mesh file: nodes, assignments and people.
 
-use mesh_core::credential::LegacyModules;
+use mesh_core::credential::{LegacyModules, Successors};
 use mesh_core::name::{ConsumerName, ModuleName, NodeName, PersonName};
 use mesh_core::time::Timestamp;
 use mesh_core::tool::ToolRef;
@@ -14,6 +14,7 @@ use super::module::{read_module_name, read_tool_ref};
 use super::realms::read_realms;
 use super::sdk::read_sdks;
 use super::source::Source;
+use super::successors::read_successors;
 use super::{Bus, Diagnostic, DiagnosticKind, Diagnostics, Realm, Sdk, Severity};
 
 /// A parsed mesh file.
@@ -62,6 +63,8 @@ pub struct Assignment {
     /// The time from which a new consumer receives retained events. `"oldest"` is the Unix epoch.
     /// The default, `"new"`, is `None`. Only for NATS.
     pub start_from: Option<Timestamp>,
+    /// The key `for`: the modules for which a bridge with this module's credential may take queues.
+    pub successors: Successors,
 }
 
 /// A person and their access.
@@ -165,9 +168,10 @@ fn read_mesh_file(root: &Field<'_>) -> Option<MeshFile> {
     );
     let nodes = root.get("nodes").tables(&["name"], &["builder"]);
     let builders = nodes.iter().filter(|table| table.get("builder").bool() == Some(true));
-    let assignments = root
-        .get("assignments")
-        .tables(&["module", "manifest", "nodes"], &["legacy", "consumer", "shared", "start_from"]);
+    let assignments = root.get("assignments").tables(
+        &["module", "manifest", "nodes"],
+        &["legacy", "consumer", "shared", "start_from", "for"],
+    );
     let people = root.get("people").tables(&["name"], &["administrator", "tools", "inspect"]);
     for (tables, key) in [(&nodes, "name"), (&assignments, "module"), (&people, "name")] {
         expect_unique(strings_at_key(tables, key));
@@ -198,6 +202,7 @@ fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
     let shared = table.get("shared").bool();
     let consumer = read_consumer(table, shared, module.as_ref());
     let start_from = read_start(&table.get("start_from"));
+    let successors = read_successors(&table.get("for"));
     Some(Assignment {
         module: module?,
         manifest: manifest?,
@@ -206,6 +211,7 @@ fn read_assignment(table: &Field<'_>) -> Option<Assignment> {
         consumer,
         shared,
         start_from,
+        successors,
     })
 }
 

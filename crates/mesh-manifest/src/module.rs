@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesh_core::catalog;
+use mesh_core::credential::Successors;
 use mesh_core::event::{DeliverySettings, EventPattern};
 use mesh_core::json::JsonText;
 use mesh_core::name::{
@@ -22,6 +23,7 @@ use super::field::{
 };
 use super::run::{Run, read_run};
 use super::source::Source;
+use super::successors::read_successors;
 use super::{Diagnostic, DiagnosticKind, Diagnostics, Severity};
 
 /// A parsed module manifest.
@@ -54,6 +56,8 @@ pub struct ModuleManifest {
     pub delivery: DeliverySettings,
     /// The process that hosts run. Without it, the operator starts the module.
     pub run: Option<Run>,
+    /// The key `for` of a bridge, which its [assignment](super::Assignment::successors) must repeat.
+    pub successors: Successors,
     pub(super) source: Source,
 }
 
@@ -130,7 +134,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         &["name", "version"],
         &[
             "emits", "consumes", "calls", "tools", "provides", "requires", "claims", "delivery",
-            "run", "sdk", "schemas",
+            "run", "sdk", "schemas", "for",
         ],
     );
     let name = read_module_name(&root.get("name"));
@@ -180,6 +184,7 @@ fn read_manifest(root: &Field<'_>) -> Option<ModuleManifest> {
         claims: root.get("claims").list(Field::parse),
         delivery,
         run: read_run(&root.get("run"), &delivery),
+        successors: read_successors(&root.get("for")),
         source: root.source(),
         name: name?,
         version: version?,

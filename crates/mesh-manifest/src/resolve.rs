@@ -79,6 +79,7 @@ impl Mesh {
             diagnostics.extend(check_sdk(file, &module.manifest, suggestions));
         }
         mesh.check_events(&mut diagnostics);
+        mesh.check_successors(&mut diagnostics);
         mesh.check_people(file, suggestions, &mut diagnostics);
         mesh.check_seats(file, &mut diagnostics);
         diagnostics.sort_by_key(|diagnostic| {

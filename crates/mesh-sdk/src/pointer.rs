@@ -37,11 +37,17 @@ impl FromStr for JsonPointer {
 }
 
 impl JsonPointer {
+    /// Returns the selected value as its author wrote it.
+    #[must_use]
+    pub fn select<'a>(&self, root: &'a RawValue) -> Option<&'a RawValue> {
+        self.tokens.iter().try_fold(root, |value, token| child(value, token))
+    }
+
     /// Returns the selected value in a form that does not depend on how its publisher wrote it.
     pub(crate) fn key(&self, data: &JsonText) -> Option<String> {
         // Only the selected value is converted, so a number such as 1e400 elsewhere does no harm.
         let root: &RawValue = serde_json::from_str(data.as_str()).ok()?;
-        let selected = self.tokens.iter().try_fold(root, |value, token| child(value, token))?.get();
+        let selected = self.select(root)?.get();
         Some(match from_slice(selected.as_bytes()) {
             Ok(Value::String(text)) => text,
             // Some languages write 7 as 7.0.

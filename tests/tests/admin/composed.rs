@@ -80,6 +80,7 @@ impl ComposedBus {
             trust: pin.into(),
             legacy: mesh_core::credential::LegacyModules::default(),
             consumers: [].into(),
+            successors: [].into(),
             creds_files: [].into(),
         };
         Self { mesh, server, endpoint, secrets }

@@ -2,8 +2,8 @@
 
 mod config;
 mod convert;
-mod emitter;
 mod rabbitmq;
+mod requeue;
 mod status;
 mod store;
 mod to_mesh;
@@ -14,10 +14,12 @@ use std::time::Duration;
 
 pub use config::{Config, ConfigError};
 use futures_util::future::join_all;
+use lapin::types::ShortString;
 use mesh_core::port::TransportError;
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, Endpoint};
 use mesh_service::internal::{Connections, IfUnavailable, connect_without_store};
+pub use requeue::{Requeued, requeue};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -30,7 +32,7 @@ use crate::store::Store;
 const SHUTDOWN_STEP: Duration = Duration::from_secs(4);
 const LOGIN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An error that keeps a bridge from starting. A running bridge never fails.
+/// An error that keeps a bridge from starting, or ends [`requeue()`]. A running bridge never fails.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The bridge cannot join the mesh.
@@ -39,6 +41,9 @@ pub enum Error {
     /// RabbitMQ refuses the connection.
     #[error(transparent)]
     RabbitMq(TransportError),
+    /// RabbitMQ failed while messages were being returned.
+    #[error("cannot return all messages: {0}")]
+    Requeue(String),
 }
 
 /// A running bridge.
@@ -87,6 +92,18 @@ impl Bridge {
         }
         if let Some((routes, module)) = emitter {
             let publisher = Arc::new(Client::new(rabbitmq.clone()));
+            if module.connections.controller.is_none()
+                && routes.iter().any(|route| route.successor.is_none())
+            {
+                tracing::warn!(
+                    "with a credential, the bridge cannot see whether a module consumes the events \
+                     of a copy without `for`"
+                );
+            }
+            if let Some(route) = routes.first() {
+                let queue = route.unconverted.clone();
+                bridge.background.spawn(warn_about_unconverted(Arc::clone(&publisher), queue));
+            }
             for route in routes {
                 let (status, waiting) = Status::new("to_mesh", route.queue.as_str());
                 let source = to_mesh::Source::new(route, &module, &rabbitmq, &publisher, &status);
@@ -103,12 +120,6 @@ impl Bridge {
         let store = Arc::new(Store::new(connections.module.clock()));
         let builder = Broker::builder(connections.module.clone());
         let broker = builder.manifest(manifest).dedup_store(store).build()?;
-        if connections.controller.is_none() && !manifest.emits.is_empty() {
-            tracing::warn!(
-                "with a credential, the bridge cannot see whether a module consumes its events; \
-                 `mesh check` warns about those that none does"
-            );
-        }
         self.modules.push(broker.clone());
         Ok(Module { broker, connections })
     }
@@ -139,6 +150,12 @@ struct Module {
 impl Module {
     fn check_connection(&self) -> Result<(), Obstacle> {
         if self.broker.health().is_connected() { Ok(()) } else { Err(Obstacle::MeshUnreachable) }
+    }
+}
+
+async fn warn_about_unconverted(client: Arc<Client>, queue: ShortString) {
+    if let Ok(Some(count @ 1..)) = client.count(&queue).await {
+        tracing::warn!("{queue} has {count} messages; `mesh bridge FILE --requeue` returns them");
     }
 }
 

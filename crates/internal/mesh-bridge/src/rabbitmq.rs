@@ -1,9 +1,10 @@
 //! A connection to the old services' RabbitMQ.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use lapin::options::{BasicPublishOptions, QueueDeclareOptions};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::types::{AMQPValue, FieldTable, ShortString, is_sendable_short_string};
 use lapin::{BasicProperties, Channel, Confirmation, Connection, Queue};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpArgument;
@@ -15,7 +16,9 @@ use tokio::sync::Mutex;
 
 use crate::status::Obstacle;
 
-const PERSISTENT: u8 = 2;
+pub(crate) const PERSISTENT: u8 = 2;
+pub(crate) const SHORT_NAME: &str = "a name has at most 255 bytes, and no NUL";
+const REPLY_SUCCESS: u16 = 200;
 
 /// An exchange and a routing key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -27,7 +30,19 @@ pub(crate) struct Address {
     pub(crate) key: ShortString,
 }
 
+/// A message to publish.
+#[derive(Debug)]
+pub(crate) struct Message<'a> {
+    pub(crate) to: Address,
+    pub(crate) properties: BasicProperties,
+    pub(crate) body: Cow<'a, [u8]>,
+}
+
 impl Address {
+    pub(crate) fn queue(name: &ShortString) -> Self {
+        Self { exchange: "".into(), key: name.clone() }
+    }
+
     /// Returns whether this is the default exchange, whose keys are the names of queues.
     pub(crate) fn is_direct(&self) -> bool {
         self.exchange.as_str().is_empty()
@@ -40,9 +55,15 @@ impl fmt::Display for Address {
     }
 }
 
-fn short_string<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ShortString, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    ShortString::try_new(text).map_err(|_| D::Error::custom("a name has at most 255 bytes"))
+pub(crate) fn short_string<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<ShortString, D::Error> {
+    short(&String::deserialize(deserializer)?).ok_or_else(|| D::Error::custom(SHORT_NAME))
+}
+
+/// Returns a short string that lapin can send.
+pub(crate) fn short(text: &str) -> Option<ShortString> {
+    is_sendable_short_string(text).then(|| text.into())
 }
 
 /// A connection with one channel. Each is opened when it is needed, and again after a failure.
@@ -74,13 +95,21 @@ impl Client {
         Ok(channel)
     }
 
-    /// Creates one of the bridge's own queues if it is missing. It is replicated, and discards nothing.
-    pub(crate) async fn ensure_queue(&self, name: &ShortString) -> Result<(), TransportError> {
+    /// Returns the number of messages that wait in a queue, or `None` if it does not exist.
+    pub(crate) async fn count(&self, name: &ShortString) -> Result<Option<u32>, TransportError> {
         let _turn = self.turn.lock().await;
         match inspect(&self.channel().await?, name).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => return found.map(drop),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            found => Ok(Some(found?.message_count())),
         }
+    }
+
+    /// Creates one of the bridge's own queues if it is missing. It is replicated, and discards nothing.
+    pub(crate) async fn ensure_queue(&self, name: &ShortString) -> Result<(), TransportError> {
+        if self.count(name).await?.is_some() {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
         let mut arguments = FieldTable::default();
         arguments.insert(AmqpArgument::TYPE.into(), text("quorum"));
         arguments.insert(AmqpArgument::DELIVERY_LIMIT.into(), AMQPValue::LongInt(i32::MAX));
@@ -90,26 +119,45 @@ impl Client {
         declared.await.map(drop).map_err(failed(Operation::Assert))
     }
 
-    /// Publishes a persistent message, and waits until every queue that it reaches has stored it.
-    pub(crate) async fn send(
-        &self,
-        to: &Address,
-        body: &[u8],
-        properties: BasicProperties,
-    ) -> Result<(), Obstacle> {
+    /// Declares an exclusive queue, which lasts as long as the connection. Without it, two copies that
+    /// start together would both count no consumer. A user without the permission must run only one.
+    pub(crate) async fn lock(&self, queue: &ShortString) -> Result<(), Obstacle> {
+        let name = format!("bridge-lock.{queue}");
+        let exclusive = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
+        let channel = self.channel().await?;
+        let declared = channel.queue_declare(name.into(), exclusive, FieldTable::default()).await;
+        match declared.map_err(failed(Operation::Assert)) {
+            Ok(_) => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
+            Err(error) if error.kind() == ErrorKind::Broker => Err(Obstacle::OtherCopy(error)),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Publishes messages in order, and waits until every queue that they reach has stored them. After
+    /// an error, any of them may be stored.
+    pub(crate) async fn send(&self, messages: &[Message<'_>]) -> Result<(), Obstacle> {
         let _turn = self.turn.lock().await;
         let channel = self.channel().await?;
-        let Address { exchange, key } = to.clone();
         let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
-        let properties = properties.with_delivery_mode(PERSISTENT);
-        let publish = channel.basic_publish(exchange, key, options, body, properties);
-        match async { publish.await?.await }.await.map_err(failed(Operation::Publish))? {
-            Confirmation::Ack(None) => Ok(()),
-            Confirmation::Ack(Some(_)) => Err(Obstacle::Unroutable(to.clone())),
-            Confirmation::Nack(_) | Confirmation::NotRequested => {
-                Err(Obstacle::Refused(to.clone()))
-            }
+        let mut confirmations = Vec::with_capacity(messages.len());
+        for Message { to, properties, body } in messages {
+            let Address { exchange, key } = to.clone();
+            let publish = channel.basic_publish(exchange, key, options, body, properties.clone());
+            confirmations.push((to, publish.await.map_err(failed(Operation::Publish))?));
         }
+        // All are awaited, so that a return cannot be attached to a message of the next turn.
+        let mut result = Ok(());
+        for (to, confirmation) in confirmations {
+            result = result.and(match confirmation.await.map_err(failed(Operation::Publish))? {
+                Confirmation::Ack(None) => Ok(()),
+                Confirmation::Ack(Some(_)) => Err(Obstacle::Unroutable(to.clone())),
+                Confirmation::Nack(_) | Confirmation::NotRequested => {
+                    Err(Obstacle::Refused(to.clone()))
+                }
+            });
+        }
+        result
     }
 }
 
@@ -121,6 +169,11 @@ pub(crate) async fn inspect(
     let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
     let declared = channel.queue_declare(name.clone(), passive, FieldTable::default());
     declared.await.map_err(failed(Operation::Inspect))
+}
+
+/// Returns the prefetched messages to their queue, after the acknowledgements that were sent.
+pub(crate) async fn close(channel: &Channel) {
+    let _ = channel.close(REPLY_SUCCESS, "OK".into()).await;
 }
 
 pub(crate) fn failed(operation: Operation) -> impl Fn(lapin::Error) -> TransportError {

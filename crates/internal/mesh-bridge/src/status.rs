@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lapin::types::ShortString;
+use mesh_core::name::ModuleName;
 use mesh_core::port::TransportError;
 use mesh_core::text::Printable;
 use mesh_core::time::Backoff;
@@ -33,6 +34,17 @@ pub(crate) enum Obstacle {
     Mesh(#[from] mesh_service::Error),
     #[error("no module consumes {0}; start one, or correct the route's `event`")]
     Unconsumed(String),
+    #[error("{0} does not consume {1}; start it, or correct the route's `for` or `event`")]
+    Unreceived(ModuleName, String),
+    #[error(
+        "the credential does not say that {0} consumes the route's events; give the assignment of \
+         {1} `{2}`, run `mesh apply`, and replace any copy of the credential"
+    )]
+    Unvouched(ModuleName, ModuleName, String),
+    #[error("cannot read the credential: {0}")]
+    Credential(Box<dyn std::error::Error + Send + Sync>),
+    #[error("its latest messages have all gone to {0}; correct the file, and use `--requeue`")]
+    NothingConverted(ShortString),
     #[error("RabbitMQ failed: {0}")]
     RabbitMq(#[from] TransportError),
     #[error(

@@ -1,10 +1,12 @@
 //! Turns events into messages on existing exchanges.
 //!
 //! All routes share one ordering key, because two of them may lead to the same queue. Whatever holds
-//! up one event therefore holds up all. An event that no queue can ever receive becomes a dead letter
-//! at once. For anything else, the handler waits instead of failing, so that no attempt is used.
+//! up one event therefore holds up all. An event that no queue can ever receive, or that cannot become
+//! a message, is a dead letter at once. For anything else, the handler waits instead of failing, so that
+//! no attempt is used.
 
 use std::collections::BTreeSet;
+use std::slice;
 use std::sync::Arc;
 
 use lapin::ExchangeKind;
@@ -15,9 +17,9 @@ use metrics::Counter;
 use tokio::time::sleep;
 
 use crate::Module;
-use crate::config::Outgoing;
-use crate::convert::to_message;
-use crate::rabbitmq::{Address, Client, failed};
+use crate::config::{Destination, Outgoing};
+use crate::convert::{full_name, to_message};
+use crate::rabbitmq::{Client, Message, failed};
 use crate::status::{CHECK_INTERVAL, Obstacle, Peer, Status, Wait};
 
 /// The running outgoing routes.
@@ -29,6 +31,7 @@ pub(crate) struct Sink {
     status: Arc<Status>,
     forwarded: Counter,
     skipped: Counter,
+    unconverted: Counter,
     unroutable: Counter,
 }
 
@@ -41,6 +44,7 @@ impl Sink {
             status: Arc::clone(status),
             forwarded: status.counter("forwarded"),
             skipped: status.counter("skipped"),
+            unconverted: status.counter("unconverted"),
             unroutable: status.counter("unroutable"),
         }
     }
@@ -48,41 +52,52 @@ impl Sink {
     /// Returns a handler for each pattern.
     pub(crate) fn handlers(self: &Arc<Self>) -> Result<Handlers, SubscribeError> {
         let mut handlers = Handlers::new();
-        for Outgoing { pattern, addresses } in &self.routes {
+        for (index, Outgoing { pattern, .. }) in self.routes.iter().enumerate() {
             let options = SubscribeOptions::try_from(pattern.as_str())?.ordered_by(|_| "");
-            let (sink, addresses) = (Arc::clone(self), Arc::<[_]>::from(addresses.as_slice()));
+            let sink = Arc::clone(self);
             handlers = handlers.on(options, move |event| {
-                let (sink, addresses) = (Arc::clone(&sink), Arc::clone(&addresses));
-                async move { sink.forward(&event, &addresses).await }
+                let sink = Arc::clone(&sink);
+                async move { sink.forward(&event, &sink.routes[index].destinations).await }
             });
         }
         Ok(handlers)
     }
 
-    async fn forward(&self, event: &ReceivedEvent, to: &[Address]) -> Result<(), HandlerError> {
-        let Some(properties) = to_message(event) else {
-            self.skipped.increment(1);
-            return Ok(());
-        };
-        let body = event.event.data().as_bytes();
+    async fn forward(
+        &self,
+        ReceivedEvent { module, name, event, .. }: &ReceivedEvent,
+        destinations: &[Destination],
+    ) -> Result<(), HandlerError> {
+        let name = full_name(module, name);
         let mut result = Ok(());
-        for address in to {
-            let attempt = || async {
-                let send = self.publishing.send(address, body, properties.clone());
-                match self.status.answer_of(Peer::RabbitMq, send).await {
-                    Err(obstacle) if !is_final(&obstacle) => Err(obstacle),
-                    result => Ok(result),
+        for destination in destinations {
+            let (outcome, reason) = match to_message(destination, &name, event) {
+                Ok(None) => {
+                    self.skipped.increment(1);
+                    return Ok(());
                 }
+                Ok(Some(message)) => match self.send(&message).await {
+                    Ok(()) => (&self.forwarded, None),
+                    Err(obstacle) => (&self.unroutable, Some(obstacle.to_string())),
+                },
+                Err(error) => (&self.unconverted, Some(error.to_string())),
             };
-            match self.status.retry(attempt).await {
-                Ok(()) => self.forwarded.increment(1),
-                Err(obstacle) => {
-                    self.unroutable.increment(1);
-                    result = Err(HandlerError::reject(obstacle.to_string()));
-                }
-            }
+            outcome.increment(1);
+            result = reason.map_or(result, |reason| Err(HandlerError::reject(reason)));
         }
         result
+    }
+
+    /// Fails only if no retry can succeed.
+    async fn send(&self, message: &Message<'_>) -> Result<(), Obstacle> {
+        let attempt = || async {
+            let send = self.publishing.send(slice::from_ref(message));
+            match self.status.answer_of(Peer::RabbitMq, send).await {
+                Err(obstacle) if !is_final(&obstacle) => Err(obstacle),
+                result => Ok(result),
+            }
+        };
+        self.status.retry(attempt).await
     }
 
     /// Keeps the status true while no event arrives. Runs until the future is dropped.
@@ -106,7 +121,7 @@ impl Sink {
     async fn check_exchanges(&self) -> Result<(), Obstacle> {
         let channel = self.checking.channel().await?;
         let passive = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
-        let addresses = self.routes.iter().flat_map(|route| &route.addresses);
+        let addresses = self.routes.iter().flat_map(|route| &route.destinations).map(|it| &it.to);
         let named = addresses.filter(|it| !it.is_direct()).map(|it| it.exchange.as_str());
         for exchange in BTreeSet::from_iter(named) {
             let kind = ExchangeKind::Direct;

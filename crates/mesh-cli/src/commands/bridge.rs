@@ -5,7 +5,8 @@ use std::time::Duration;
 use std::{env, fmt};
 
 use clap::Args;
-use mesh_bridge::{Bridge, Config, ConfigError, Error};
+use mesh_bridge::{Bridge, Config, ConfigError, Error, Requeued};
+use mesh_core::text::Printable;
 use mesh_deploy::error_chain;
 use mesh_manifest::{MAX_FILE_BYTES, ModuleManifest};
 use mesh_sdk::{BuildError, Endpoint};
@@ -35,9 +36,9 @@ Environment:
   MESH_PRINT_MANIFEST=1        print the bridge's manifest, then exit
 
 Exit codes:
-  0    stopped by SIGTERM, or with --check: the file is valid
-  1    the file is invalid
-  2    the file cannot be read, or a broker refuses the login
+  0    stopped by SIGTERM; with --check: the file is valid; with --requeue: all are returned
+  1    the file is invalid, or --requeue has kept a message whose queue does not exist
+  2    the file cannot be read, a broker refuses the login, or RabbitMQ fails during --requeue
   130  stopped by Ctrl-C";
 
 /// Forward messages between plain RabbitMQ queues and a mesh.
@@ -52,6 +53,9 @@ pub(crate) struct BridgeArgs {
     /// Validate the file and print the full names of its events, then exit.
     #[arg(long)]
     check: bool,
+    /// Return the unconverted messages to their queues, then exit.
+    #[arg(long, conflicts_with = "check")]
+    requeue: bool,
     #[command(flatten)]
     service: ServiceArgs,
 }
@@ -72,6 +76,12 @@ pub(crate) fn run(args: &BridgeArgs, shell: &mut Shell) -> Result<Exit, Failure>
     if args.check {
         let modules = config.manifests().map(|(manifest, _)| Module::new(manifest)).collect();
         shell.print(&BridgeEvent::Valid { modules, warnings: config.warnings().collect() })?;
+    } else if args.requeue {
+        let rabbitmq = rabbitmq()?;
+        let requeued = runtime::block_on(mesh_bridge::requeue(&config, rabbitmq))?;
+        let exit = if requeued.kept == 0 { Exit::Success } else { Exit::Failed };
+        shell.print(&BridgeEvent::Requeued(requeued))?;
+        return Ok(exit);
     } else if env::var_os("MESH_PRINT_MANIFEST").is_some_and(|value| value == "1") {
         let [(_, toml)] = Vec::from_iter(config.manifests())[..] else {
             let failure = Failure::new("the file has routes in both directions", TWO_MODULES_HINT);
@@ -128,6 +138,7 @@ impl From<Error> for Failure {
             Error::Mesh(mesh_service::Error::Build(BuildError::WrongManifest { .. })) => {
                 Self::new(message, TWO_MODULES_HINT)
             }
+            Error::Requeue(_) => Self::new(message, "nothing is lost; run this command again"),
             Error::Mesh(_) => Self::new(message, "check MESH_URL or MESH_CREDENTIAL"),
         }
     }
@@ -139,6 +150,7 @@ enum BridgeEvent {
     Invalid { file: String, diagnostic: Diagnostic },
     Valid { modules: Vec<Module>, warnings: Vec<String> },
     Manifest { toml: String },
+    Requeued(Requeued),
     Ready,
 }
 
@@ -179,6 +191,19 @@ impl fmt::Display for BridgeEvent {
                 writeln!(f, "{GOOD}valid{GOOD:#}")
             }
             Self::Manifest { toml } => f.write_str(toml),
+            Self::Requeued(Requeued { returned, kept: 0 }) if returned.is_empty() => {
+                writeln!(f, "no message to return")
+            }
+            Self::Requeued(Requeued { returned, kept }) => {
+                for (queue, count) in returned {
+                    writeln!(f, "returned {count} to {}", Printable(queue))?;
+                }
+                if *kept > 0 {
+                    let reason = "their header x-bridge-queue names no existing queue";
+                    writeln!(f, "{WARNING}kept {kept}{WARNING:#}: {reason}")?;
+                }
+                Ok(())
+            }
             Self::Ready => writeln!(f, "{GOOD}ready{GOOD:#}: every route is forwarding"),
         }
     }

@@ -342,6 +342,7 @@ impl UnknownModules<'_> {
         diagnostics.retain(|diagnostic| match &diagnostic.kind {
             DiagnosticKind::UnknownModule { module, .. } => is_known(module),
             DiagnosticKind::UnknownTool { tool, .. } => is_known(&tool.module),
+            DiagnosticKind::UnreceivedEvent { successor, .. } => is_known(successor),
             DiagnosticKind::MissingProvider { from: Some(from), .. } => is_known(from),
             DiagnosticKind::MissingProvider { from: None, .. }
             | DiagnosticKind::UnmatchedPattern(_)

@@ -32,7 +32,7 @@ mod url;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -53,7 +53,9 @@ pub use url::{
 use crate::cutover::UserPhase;
 use crate::identity::Principal;
 use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expect_string};
-use crate::name::{ConsumerName, InstanceName, ModuleName, NameError, NodeName, TokenId};
+use crate::name::{
+    ConsumerName, EventName, InstanceName, ModuleName, NameError, NodeName, TokenId,
+};
 
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
@@ -73,8 +75,12 @@ pub struct Credential {
     mesh: Option<InstanceName>,
     consumer: Option<ConsumerName>,
     legacy: LegacyModules,
+    successors: Successors,
     phase: Option<UserPhase>,
 }
+
+/// The modules that inherit queues through a bridge, each with the events that its queues become.
+pub type Successors = BTreeMap<ModuleName, BTreeSet<EventName>>;
 
 /// The modules on an AMQP bus that implement only the legacy protocol, and so do not identify
 /// themselves with `user_id` (protocol §7).
@@ -221,6 +227,7 @@ impl Credential {
             mesh: None,
             consumer: None,
             legacy: LegacyModules::default(),
+            successors: Successors::new(),
             phase: None,
         }
     }
@@ -259,12 +266,14 @@ impl Credential {
         let mesh = fields.has("mesh").then(|| fields.name("mesh")).transpose()?;
         let consumer = fields.has("consumer").then(|| fields.name("consumer")).transpose()?;
         let legacy = fields.legacy()?;
+        let successors = fields.successors()?;
         let phase = fields.phase()?;
         let credential = match fields.optional("creds")? {
             Some(path) => Self::with_creds_file(principal, fields.url()?, fields.trust()?, path)?,
             None => Self::new(principal, fields.url()?, fields.trust()?)?,
         };
-        Ok(Self { mesh, consumer, legacy, phase, servers: fields.servers()?, ..credential })
+        let servers = fields.servers()?;
+        Ok(Self { servers, mesh, consumer, legacy, successors, phase, ..credential })
     }
 
     /// Sets the [members of the cluster](Self::servers).
@@ -302,6 +311,19 @@ impl Credential {
     #[must_use]
     pub fn consumer(&self) -> Option<&ConsumerName> {
         self.consumer.as_ref()
+    }
+
+    /// Sets the modules for which a bridge with this credential may take queues.
+    #[must_use]
+    pub fn with_successors(self, successors: Successors) -> Self {
+        Self { successors, ..self }
+    }
+
+    /// Returns the key `for` of the module's assignment. Its issuer has checked that each of these
+    /// modules consumes its events.
+    #[must_use]
+    pub fn successors(&self) -> &Successors {
+        &self.successors
     }
 
     /// Sets the [`phase`](Self::phase).
@@ -385,6 +407,7 @@ impl Credential {
             creds: self.creds_file(),
             mesh: self.mesh.as_ref().map(InstanceName::as_str),
             consumer: self.consumer.as_ref(),
+            successors: Some(&self.successors).filter(|it| !it.is_empty()),
             phase: self.phase,
             legacy: match &self.legacy {
                 LegacyModules::All => Some(true.into()),
@@ -446,6 +469,8 @@ struct CredentialWire<'a> {
     consumer: Option<&'a ConsumerName>,
     #[serde(skip_serializing_if = "Option::is_none")]
     legacy: Option<serde_json::Value>,
+    #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
+    successors: Option<&'a Successors>,
     #[serde(skip_serializing_if = "Option::is_none")]
     phase: Option<UserPhase>,
 }
@@ -794,6 +819,11 @@ impl<'a> FieldReader<'a> {
                 .map(LegacyModules::Listed)
                 .map_err(|_| self.expected("legacy", "true, false or a list of module names")),
         }
+    }
+
+    fn successors(&self) -> Result<Successors, CredentialError> {
+        serde_json::from_str(self.0.value("for").map_or("{}", |value| value.text))
+            .map_err(|_| self.expected("for", "an object with a list of events for each module"))
     }
 
     fn phase(&self) -> Result<Option<UserPhase>, CredentialError> {

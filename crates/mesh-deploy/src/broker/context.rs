@@ -180,12 +180,14 @@ impl Context {
             BrokerKind::Amqp => (self.files.file().legacy_modules(), BTreeMap::new()),
             BrokerKind::Nats => (LegacyModules::default(), named.collect()),
         };
+        let assignments = self.files.file().assignments.iter();
         Endpoint {
             url,
             servers: Vec::new(),
             trust,
             legacy,
             consumers,
+            successors: assignments.map(|it| (it.module.clone(), it.successors.clone())).collect(),
             creds_files: BTreeMap::new(),
         }
     }

@@ -116,7 +116,7 @@ fn address(url: &BrokerUrl) -> Option<(&Host, u16)> {
     url.server().map(|server| (server.host(), server.port()))
 }
 
-/// Gives the unencrypted credentials the address, pins, legacy modules and consumers of `endpoint`.
+/// Gives the unencrypted credentials the address, the pins and the other fields of `endpoint`.
 /// Secrets are kept. Returns the accounts whose files have changed.
 pub(crate) fn update(context: &Context, endpoint: &Endpoint) -> Result<Vec<Account>> {
     let controller_file = context.controller_credential();
@@ -143,7 +143,8 @@ pub(crate) fn update(context: &Context, endpoint: &Endpoint) -> Result<Vec<Accou
             && old.trust() == new.trust()
             && old.creds_file() == new.creds_file()
             && old.legacy() == new.legacy()
-            && old.consumer() == new.consumer();
+            && old.consumer() == new.consumer()
+            && old.successors() == new.successors();
         if !is_current {
             write(&account.file, &new.to_document().map_err(StoreError::from)?)?;
             updated.push(account);
@@ -157,7 +158,7 @@ pub(crate) fn refresh(context: &Context, endpoint: &Endpoint) -> Result<()> {
     let updated = update(context, endpoint)?.len();
     if updated > 0 && context.role != Role::Target {
         context.project.note(format!(
-            "{updated} credentials have a new address, certificate, consumer or list of legacy modules; \
+            "{updated} credentials have a new address, certificate, consumer, `for` or list of legacy modules; \
              replace any copies, rotate those that are encrypted, and enrol any node that cannot connect again"
         ));
     }

@@ -92,3 +92,39 @@ fn assignment_chooses_between_a_shared_consumer_and_a_copy_per_node() {
         assert!(consumers(keys).contains(diagnostic), "{keys}: {}", consumers(keys));
     }
 }
+
+#[test]
+fn successor_must_receive_its_events_whichever_manifest_the_producer_has() {
+    let errors = |bridge: &str, assignment: &str, stock_nodes: &str| {
+        let file = mesh_file(&format!(
+            "nodes = [{{ name = 'n1' }}]
+            [[assignments]]\nmodule = 'stock'\nmanifest = 'a'\nnodes = [{stock_nodes}]
+            [[assignments]]\nmodule = 'audit'\nmanifest = 'b'\nnodes = ['n1']
+            [[assignments]]\nmodule = 'shop'\nmanifest = 'c'\nnodes = ['n1']\n{assignment}"
+        ));
+        let manifests = [
+            module("name = 'stock'\nversion = '1'\nconsumes = ['shop.placed']"),
+            module("name = 'audit'\nversion = '1'\nconsumes = ['shop.>']"),
+            module(&format!(
+                "name = 'shop'\nversion = '1'\nemits = ['placed', 'palced']\n{bridge}"
+            )),
+        ];
+        let all = Mesh::resolve(&file, &manifests).map_or_else(|it| messages(&it), |_| Vec::new());
+        Vec::from_iter(all.into_iter().filter(|it| it.contains("error:")))
+    };
+    let (right, wrong) = ("for = { stock = ['placed'] }", "for = { stock = ['palced'] }");
+    // A mesh that was applied before a bridge printed `for` stays valid.
+    for (bridge, assignment) in [(right, right), ("", right), ("sdk = 'bridge'", "")] {
+        assert_eq!(errors(bridge, assignment, "'n1'"), [""; 0]);
+    }
+    for (bridge, assignment, stock_nodes, expected) in [
+        (wrong, "", "'n1'", "stock, which does not consume shop.palced"),
+        ("", wrong, "'n1'", "stock, which does not consume shop.palced"),
+        ("", "for = { stokc = ['placed'] }", "'n1'", "stokc, which does not consume"),
+        ("", right, "", "stock, which does not consume shop.placed"),
+        (right, "for.audit = ['a']", "'n1'", r#"`for = { audit = ["a"], stock = ["placed"] }`"#),
+    ] {
+        let errors = errors(bridge, assignment, stock_nodes);
+        assert!(errors.len() == 1 && errors[0].contains(expected), "{errors:?}");
+    }
+}

@@ -199,8 +199,8 @@ impl Connection {
 /// reconnect.
 ///
 /// Unlike lapin's own, it supports the endpoint's TLS settings and never logs the password. It also
-/// survives messages that lapin cannot parse: in a routing key or a property that is not UTF-8, each
-/// byte outside ASCII becomes `\x1f`.
+/// survives messages that lapin cannot parse: a property that is not UTF-8 becomes `base64:…` if that
+/// fits. In any other such short string, each byte outside ASCII becomes `\x1f`.
 ///
 /// # Errors
 /// Fails like [`connect`](crate::connect()).
@@ -214,7 +214,8 @@ pub async fn connect_lapin(endpoint: &Endpoint) -> Result<lapin::Connection, Tra
             Some(tls) => Box::new(tls.handshake(&server.host, stream).await?),
             None => Box::new(stream),
         };
-        let opened = log_in(&target, "raw", FrameFilter::new(stream, None)).await;
+        let stream = FrameFilter::new(stream, None).encoding_binary_properties();
+        let opened = log_in(&target, "raw", stream).await;
         opened.map(|(connection, _)| connection).map_err(|error| login_error(&target, &error))
     };
     let open_in_time = |server| async move {

@@ -9,6 +9,8 @@
 //! - A frame that is queued concurrently with `channel.close-ok` can be sent after it, which makes
 //!   the broker close the connection. Such frames are dropped.
 
+#[cfg(feature = "raw")]
+mod binary;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
@@ -80,7 +82,11 @@ struct FrameBuffer {
     /// The bytes in `consumed..filtered` are ready to be passed on.
     consumed: usize,
     filtered: usize,
+    /// May replace the payload of a content header with one of another length.
+    rewrite: Option<Rewrite>,
 }
+
+type Rewrite = fn(&[u8]) -> Option<Vec<u8>>;
 
 impl FrameBuffer {
     /// Appends `input` and calls `keep` with the type, channel and payload of each complete frame.
@@ -110,7 +116,12 @@ impl FrameBuffer {
             if rest.len() < len {
                 return Ok(());
             }
-            if keep(kind, u16::from_be_bytes([high, low]), &mut rest[PREFIX_LEN..len - 1]) {
+            let rewrite = self.rewrite.filter(|_| kind == HEADER);
+            if let Some(payload) = rewrite.and_then(|it| it(&rest[PREFIX_LEN..len - 1])) {
+                let size = u32::try_from(payload.len()).map_err(io::Error::other)?.to_be_bytes();
+                let replaced = self.filtered + PREFIX_LEN - size.len()..self.filtered + len - 1;
+                self.bytes.splice(replaced, size.into_iter().chain(payload));
+            } else if keep(kind, u16::from_be_bytes([high, low]), &mut rest[PREFIX_LEN..len - 1]) {
                 self.filtered += len;
             } else {
                 self.bytes.drain(self.filtered..self.filtered + len);
@@ -150,6 +161,13 @@ impl<S> FrameFilter<S> {
             close_reason: CloseReason::default(),
             broker: Arc::default(),
         }
+    }
+
+    /// Encodes the properties that are not UTF-8, which would otherwise lose bytes.
+    #[cfg(feature = "raw")]
+    pub(super) fn encoding_binary_properties(mut self) -> Self {
+        self.inbound.rewrite = Some(binary::encode_properties);
+        self
     }
 
     fn filter_inbound(&mut self, input: &[u8]) -> io::Result<()> {

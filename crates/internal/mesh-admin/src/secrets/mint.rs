@@ -6,6 +6,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mesh_core::credential::{
     BrokerUrl, Credential, Fingerprint, LegacyModules, Login, Secret, ServerAddress, ServerTrust,
+    Successors,
 };
 use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, UserName};
@@ -85,6 +86,8 @@ pub struct Endpoint {
     pub legacy: LegacyModules,
     /// The consumers that assignments name, on a NATS bus.
     pub consumers: BTreeMap<ModuleName, ConsumerName>,
+    /// The key `for` of each assignment.
+    pub successors: BTreeMap<ModuleName, Successors>,
     /// With JWT accounts, the `.creds` file of each user, by login name. It replaces the password.
     pub creds_files: BTreeMap<String, String>,
 }
@@ -122,14 +125,17 @@ impl Endpoint {
     }
 
     fn complete(&self, credential: Credential) -> Credential {
-        let consumer = match credential.principal() {
-            Principal::Module { module, .. } => self.consumers.get(module).cloned(),
-            _ => None,
+        let (consumer, successors) = match credential.principal() {
+            Principal::Module { module, .. } => {
+                (self.consumers.get(module).cloned(), self.successors.get(module).cloned())
+            }
+            _ => (None, None),
         };
         credential
             .with_servers(self.servers.clone())
             .with_legacy(self.legacy.clone())
             .with_consumer(consumer)
+            .with_successors(successors.unwrap_or_default())
     }
 }
 

@@ -25,6 +25,7 @@
 //!     trust: pin.into(),
 //!     legacy: Default::default(),
 //!     consumers: Default::default(),
+//!     successors: Default::default(),
 //!     creds_files: Default::default(),
 //! };
 //! let ada = Principal::Person { name: "ada".parse()? };

@@ -43,6 +43,7 @@ fn endpoint() -> Endpoint {
         trust: pin.into(),
         legacy: mesh_core::credential::LegacyModules::default(),
         consumers: [].into(),
+        successors: [].into(),
         creds_files: [].into(),
     }
 }

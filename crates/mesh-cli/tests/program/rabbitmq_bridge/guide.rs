@@ -46,9 +46,13 @@ def quote(request: dict) -> dict:
 prices.run()
 "#;
 
-/// Returns the guide's code block that starts with the comment `name`.
 fn block(name: &str) -> &'static str {
-    GUIDE.split_once(&format!("\n# {name}\n")).unwrap().1.split_once("```").unwrap().0
+    block_of(GUIDE, name)
+}
+
+/// Returns the code block that starts with the comment `name`.
+pub(super) fn block_of(guide: &'static str, name: &str) -> &'static str {
+    guide.split_once(&format!("\n# {name}\n")).unwrap().1.split_once("```").unwrap().0
 }
 
 fn consumer_source(name: &str) -> String {
@@ -158,7 +162,8 @@ impl System {
         self.wait_for_traffic("old", &["old-stock", "old-mail", "ledger"]);
 
         // Step 1.
-        let (incoming, outgoing) = (block("bridge.toml"), block("bridge.toml, continued"));
+        let incoming = &format!("{}unique_message_id = true\n", block("bridge.toml"));
+        let outgoing = block("bridge.toml, continued");
         self.fixture.write("bridge.toml", incoming);
         let bridge = self.fixture.start_bridge();
         old_stock.stop();
@@ -219,6 +224,7 @@ impl System {
         self.wait_for_traffic("last", &["stock"]);
 
         bridge.stop();
+        self.fixture.mesh("bridge bridge.toml --requeue");
         self.retire("stock", stock, || self.fixture.module("stock", &consumer_source("stock")));
         let _stock = self.fixture.python("last-stock", "legacy.py consumer q.stock");
         self.wait_for_traffic("last", &["last-stock", "last-mail"]);
@@ -345,12 +351,15 @@ async fn full_tier_bridge_shares_the_credential_of_its_producer() {
         .replace("127.0.0.1:4222", &ports[0].address().to_string())
         .replace("127.0.0.1:8222", &ports[1].address().to_string());
     fixture.write("mesh.toml", &mesh_file);
+    let line = GUIDE.lines().find(|line| line.starts_with("for = {")).unwrap();
+    let check = |fixture: &Fixture| text(&fixture.command("check").output().unwrap().stdout);
+    assert!(check(&fixture).contains(&format!("give it `{line}`")), "{}", check(&fixture));
+    let with_line = |line: &str| {
+        let manifest = "manifest = \"modules/shop.toml\"";
+        mesh_file.replace(manifest, &format!("{manifest}, {line}"))
+    };
+    fixture.write("mesh.toml", &with_line(line));
     fixture.mesh("check --deny-warnings");
-    // The outgoing routes would skip the bridge's events, so they do not count as a consumer.
-    let stock = fixture.read("modules/stock.toml");
-    fixture.write("modules/stock.toml", &stock.replace("order.*", "order.placed"));
-    assert!(fixture.mesh("check").contains("no module consumes order.cancelled"));
-    fixture.write("modules/stock.toml", &stock);
     let up =
         fixture.spawn("up", fixture.command("up").env("MESH_NATS_SERVER", find_program().unwrap()));
     block_until(|| fixture.command("status").output().unwrap().status.success());
@@ -361,7 +370,7 @@ async fn full_tier_bridge_shares_the_credential_of_its_producer() {
     };
     let both = as_module("shop", fixture.command("bridge both.toml")).output().unwrap();
     assert!(text(&both.stderr).contains("each direction is a module"), "{both:?}");
-    let _processes = [
+    let processes = [
         ("stock", fixture.python_command("stock.py")),
         ("shop", fixture.command("bridge incoming.toml")),
         ("shop-to-rabbitmq", fixture.command("bridge outgoing.toml")),
@@ -373,6 +382,38 @@ async fn full_tier_bridge_shares_the_credential_of_its_producer() {
     let mut emit = as_module("shop", fixture.command(&format!("event publish order.placed {new}")));
     assert!(emit.output().unwrap().status.success());
     fixture.expect("q.ledger", &[&old, &new]);
-    assert!(fixture.read("shop.log").contains("cannot see whether a module consumes"));
+
+    // Step 3. The producer's manifest has no `for`, and the mesh is still checked.
+    let manifest =
+        "name = 'shop'\nversion = '1'\nemits = ['order.placed', 'order.cancelled', 'other']";
+    fixture.write("modules/shop.toml", manifest);
+    fixture.mesh("apply --yes");
+    let stock = fixture.read("modules/stock.toml");
+    fixture.write("modules/stock.toml", &stock.replace("order.*", "order.placed"));
+    let refused = fixture.command("apply --yes --prune").output().unwrap();
+    assert!(text(&refused.stderr).contains("does not consume shop.order.cancelled"), "{refused:?}");
+    fixture.write("modules/stock.toml", &stock);
+
+    // A route that nobody has checked takes nothing, although the credential may emit its event.
+    fixture.pika(&json!(["declare", "q", {}]));
+    fixture.pika(&json!(["publish", "", "q", "1"]));
+    fixture.write(
+        "other.toml",
+        "module = 'shop'\n[[to_mesh]]\ntake = 'q'\nfor = 'stock'\nevent = 'other'",
+    );
+    let other =
+        fixture.spawn("other", &mut as_module("shop", fixture.command("bridge other.toml")));
+    block_until(|| other.log().contains("the credential does not say"));
+    assert_eq!(fixture.pika(&json!(["depth", "q"])), 1);
+
+    // The way back. A bridge that was left running stops taking messages, and keeps its account.
+    let without_stock = mesh_file.lines().filter(|line| !line.contains("module = \"stock\""));
+    fixture.write("mesh.toml", &Vec::from_iter(without_stock).join("\n"));
+    fixture.mesh("apply --yes --prune");
+    block_until(|| fixture.read("shop.log").contains("the credential does not say"));
+    drop(processes);
+    fixture.pika(&json!(["publish", "orders", "order.placed", "2"]));
+    fixture.mesh("bridge incoming.toml --requeue");
+    block_until(|| fixture.receive("q.stock", "ack")["body"] == "2");
     up.stop();
 }

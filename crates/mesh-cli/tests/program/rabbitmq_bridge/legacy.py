@@ -118,14 +118,14 @@ def checkout():
 
 
 def remote():
-    """Reads lines with the name and the arguments of a function below, or of a channel's method."""
+    """Reads lines with the name and the arguments of a function below, or of a channel's method.
+
+    In both directions, `{"$bytes": [1, 2]}` stands for bytes.
+    """
     channel = None
 
     def publish(exchange, key, body, properties=None):
         channel.basic_publish(exchange, key, body, pika.BasicProperties(**(properties or {})))
-
-    def publish_with_binary_id(exchange, key, body):
-        publish(exchange, key, body, {"correlation_id": b"\xff\xfe", "message_id": b"\xff"})
 
     def receive(queue, outcome="ack"):
         method, properties, body = next(channel.consume(queue, inactivity_timeout=120))
@@ -134,7 +134,16 @@ def remote():
             channel.basic_ack(method.delivery_tag)
         else:
             channel.basic_reject(method.delivery_tag, requeue=False)
-        return {"body": body.decode(), "properties": vars(properties)}
+        return describe(properties, body)
+
+    def get(queue):
+        return describe(*channel.basic_get(queue, auto_ack=True)[1:])
+
+    def describe(properties, body):
+        return {"body": body.decode("latin-1"), "properties": vars(properties)}
+
+    def encode(value):
+        return {"$bytes": list(value)} if isinstance(value, bytes) else str(value)
 
     def depth(queue):
         return channel.queue_declare(queue, passive=True).method.message_count
@@ -169,8 +178,8 @@ def remote():
     functions = dict(locals())
     reconnect()
     for line in sys.stdin:
-        name, *arguments = json.loads(line)
-        print(json.dumps((functions.get(name) or getattr(channel, name))(*arguments), default=str))
+        name, *arguments = json.loads(line, object_hook=lambda it: bytes(it["$bytes"]) if "$bytes" in it else it)
+        print(json.dumps((functions.get(name) or getattr(channel, name))(*arguments), default=encode))
 
 
 if __name__ == "__main__":

@@ -8,8 +8,10 @@
     reason = "test helpers"
 )]
 
+mod celery;
 mod fixture;
 mod guide;
+mod round_trip;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use serde_json::{Value, json};
 use self::fixture::{Fixture, Mesh, Process};
 use crate::{TestDir, text};
 
-const TAKE: &str = "to_mesh = [{ take = 'q', event = 'placed' }]\n";
+const TAKE: &str = "to_mesh = [{ take = 'q', for = 'new', event = 'placed' }]\n";
 const SEND: &str =
     "to_rabbitmq = [{ event = 'shop.placed', to = { exchange = '', key = 'out' } }]\n";
 const UNCONVERTED: &str = "bridge-unconverted.shop";
@@ -63,7 +65,7 @@ fn file_is_checked_without_a_broker() {
     let valid = "shop emits shop.placed\nshop-to-rabbitmq consumes shop.placed\nvalid\n";
     assert_eq!(dir.run("bridge ok.toml --check"), (0, valid.into(), String::new()));
 
-    let routes = "to_mesh = [{ take = 'q', event = 'e' }, { take = 'r', event = { k = 'e' } }]";
+    let routes = "to_mesh = [{ take = 'q', for = 'new', event = 'e' }, { take = 'r', for = 'new', event = { k = 'e' } }]";
     dir.write("odd.toml", format!("module = 'shop'\n{routes}\n{}", SEND.replace("shop", "order")));
     let (code, output, _) = dir.run("bridge odd.toml --check");
     assert_eq!(code, 0);
@@ -75,6 +77,7 @@ fn file_is_checked_without_a_broker() {
 
     for (line, expected) in [
         ("event = 'shop.placed'", "4 | event = 'shop.placed'"),
+        ("event = 'placed'", "add the line `for = \"NAME\"`"),
         ("copy = 'amqp://app:hunter2@localhost'", "bad.toml:4:8"),
     ] {
         dir.write("bad.toml", format!("module = 'shop'\n[[to_mesh]]\ntake = 'q'\n{line}"));
@@ -85,7 +88,7 @@ fn file_is_checked_without_a_broker() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn nothing_is_taken_until_a_module_consumes_every_event() {
+async fn nothing_is_taken_until_the_named_module_consumes_every_event() {
     for mesh in [Mesh::Nats, Mesh::RabbitMq] {
         let mut fixture = Fixture::shared(mesh).await;
         fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
@@ -93,21 +96,35 @@ async fn nothing_is_taken_until_a_module_consumes_every_event() {
         fixture.pika(&json!(["publish", "orders", "a", "1"]));
         fixture.pika(&json!(["publish", "orders", "b", "2"]));
 
-        // The ported producer consumes one of the events, and only the bridge itself the other.
+        // Others consume both events, and at first the named module only one.
         let _shop = fixture.consumer("shop", "shop.paid");
-        let take = "to_mesh = [{ take = 'q', event = { a = 'paid', b = 'placed' } }]";
-        let bridge = fixture.bridge(&format!("{take}\n{SEND}"));
-        let bridge = bridge.waiting_for("no module consumes shop.placed");
+        let _audit = fixture.consumer("audit", "shop.>");
+        let _narrow = fixture.consumer("narrow", "shop.paid");
+        let take = |module: &str| {
+            let take = "take = 'q', event = { a = 'paid', b = 'placed' }";
+            format!("to_mesh = [{{ {take}, for = '{module}' }}]\n{SEND}")
+        };
+        drop(fixture.bridge(&take("narrow")).waiting_for("narrow does not consume shop.placed"));
+        let bridge = fixture.bridge(&take("new")).waiting_for("new does not consume shop.paid");
         assert_eq!(fixture.pika(&json!(["depth", "q"])), 2, "{mesh:?}");
         assert!(!bridge.log().contains("consumer remove"), "the producer needs its pattern");
-        let _new = fixture.consumer("new", "*.>");
-        let _bridge = bridge.ready();
+        let new = fixture.consumer("new", "*.>");
+        let bridge = bridge.ready();
         fixture.expect_events(&["paid 1", "placed 2"]);
 
         // The producer does not share the bridge's consumer, and what came in does not go back.
         fixture.emit("placed", 3);
         fixture.expect("out", &["3"]);
         block_until(|| fixture.read("shop") == "paid 1\n");
+
+        // Removing a consumer causes no reconnect.
+        fixture.expect_events(&["paid 1", "placed 2", "placed 3"]);
+        new.stop();
+        fixture.mesh("consumer remove new");
+        bridge.wait_for_http("/readyz", "503");
+        fixture.pika(&json!(["publish", "orders", "a", "4"]));
+        let _new = fixture.consumer("new", "*.>");
+        fixture.expect_events(&["paid 1", "placed 2", "placed 3", "paid 4"]);
     }
 }
 
@@ -174,12 +191,15 @@ async fn full_tier_outage_of_the_mesh_uses_one_delivery() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn only_repeats_of_a_message_share_an_event_id() {
+async fn only_repeats_of_a_unique_message_id_share_an_event_id() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
     fixture.pika(&json!(["declare", "work", {}, "orders", "c"]));
     let _new = fixture.consumer("new", "shop.>");
-    let routes = "to_mesh = [{ take = 'q', event = 'e' }, { take = 'work', event = 'e' }]";
+    let routes = "to_mesh = [
+        { take = 'q', for = 'new', event = 'e', unique_message_id = true },
+        { take = 'work', for = 'new', event = 'e' },
+    ]";
     let _bridge = fixture.bridge(routes).ready();
     let id = json!({ "message_id": "7" });
     for message in [
@@ -191,9 +211,10 @@ async fn only_repeats_of_a_message_share_an_event_id() {
         json!(["publish", "orders", "b", "2", { "message_id": "7", "correlation_id": "1" }]),
         json!(["publish", "orders", "a", "3"]),
         json!(["publish", "orders", "a", "3"]),
-        // lapin alone cannot parse these.
-        json!(["publish_with_binary_id", "orders", "a", "4"]),
-        json!(["publish_with_binary_id", "orders", "a", "4"]),
+        json!(["publish", "orders", "a", "4", { "message_id": { "$bytes": [254] } }]),
+        json!(["publish", "orders", "a", "4", { "message_id": { "$bytes": [255] } }]),
+        json!(["publish", "", "work", "6", id]),
+        json!(["publish", "", "work", "6", id]),
         json!(["publish", "orders", "c", "5", id]),
     ] {
         fixture.pika(&message);
@@ -201,7 +222,7 @@ async fn only_repeats_of_a_message_share_an_event_id() {
     block_until(|| fixture.read("new").matches("e 5").count() == 2);
     let mut events = Vec::from_iter(fixture.read("new").lines().map(str::to_owned));
     events.sort();
-    assert_eq!(events.join(","), "e 1,e 2,e 2,e 2,e 2,e 3,e 3,e 4,e 4,e 5,e 5");
+    assert_eq!(events.join(","), "e 1,e 2,e 2,e 2,e 2,e 3,e 3,e 4,e 4,e 5,e 5,e 6,e 6");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,21 +231,24 @@ async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum", "x-delivery-limit": 20 }]));
     let _new = fixture.consumer("new", "shop.>");
-    for concurrency in [1, 8] {
+    for (concurrency, is_returned) in [(1, false), (8, false), (1, true)] {
         let expected = Vec::from_iter((0..200).map(|number| format!("placed {number}")));
         for number in 0..expected.len() {
             fixture.pika(&json!(["publish", "", "q", number.to_string()]));
         }
-        fixture.pika(&json!(["return_all", "q"]));
+        if is_returned {
+            fixture.pika(&json!(["return_all", "q"]));
+        }
         // The link is so slow that the first bridge stops in the middle of the backlog.
         fixture.proxy.delay(Duration::from_millis(100));
         let routes = TAKE.replace(" }", &format!(", concurrency = {concurrency} }}"));
         let bridge = fixture.bridge(&routes).ready();
         // RabbitMQ receives the last acknowledgements together with whatever the bridge sends to stop.
+        block_until(|| !fixture.read("new").is_empty());
         fixture.proxy.stall(Direction::ToServer);
         block_until(|| {
             let forwarded = fixture.read("new").lines().count();
-            fixture.pika(&json!(["depth", "q"])) == expected.len() - forwarded
+            is_returned || fixture.pika(&json!(["depth", "q"])) == expected.len() - forwarded
         });
         bridge.stop_while(|bridge| {
             bridge.wait_for_http("/readyz", "503");
@@ -243,6 +267,44 @@ async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
+async fn restarts_do_not_exhaust_a_delivery_limit() {
+    let mut fixture = Fixture::shared(Mesh::Nats).await;
+    let policy = json!({ "pattern": "", "definition": { "delivery-limit": 1 } });
+    let host = &fixture.hosts[0];
+    host.management().put(&["policies", host.name(), "limit"], &policy).await.unwrap();
+    fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum" }, "orders", "*"]));
+    let _new = fixture.consumer("new", "shop.>");
+    let nats = async_nats::connect(fixture.nats.url()).await.unwrap();
+    let jetstream = async_nats::jetstream::new(nats);
+    let mut config = jetstream.get_stream("EVENTS").await.unwrap().cached_info().config.clone();
+    let max_bytes = std::mem::replace(&mut config.max_bytes, 1);
+    jetstream.update_stream(&config).await.unwrap();
+
+    let expected = Vec::from_iter((0..40).map(|number| format!("placed {number}")));
+    for number in 0..expected.len() {
+        fixture.pika(&json!(["publish", "orders", "a", number.to_string()]));
+    }
+    let route = TAKE.replace("'placed'", "{ a = 'placed' }");
+    for _ in 0..5 {
+        let bridge = fixture.bridge(&route);
+        // By then, the route has stored all that it has fetched a second time.
+        block_until(|| bridge.log().contains("the mesh has not answered"));
+    }
+    config.max_bytes = max_bytes;
+    jetstream.update_stream(&config).await.unwrap();
+    let bridge = fixture.bridge(&route);
+    fixture.expect_events(&Vec::from_iter(expected.iter().map(String::as_str)));
+    bridge.stop();
+
+    // An operator who goes back to the old consumer gets the held messages too.
+    let origin = json!({ "headers": { "x-bridge-queue": "q" } });
+    fixture.pika(&json!(["publish", "", "bridge-held.q", "40", origin]));
+    assert_eq!(fixture.mesh("bridge bridge.toml --requeue"), "returned 1 to q\n");
+    fixture.expect("q", &["40"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
 async fn route_notices_a_mesh_that_has_lost_its_consumers() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", {}]));
@@ -256,18 +318,9 @@ async fn route_notices_a_mesh_that_has_lost_its_consumers() {
     fixture.nats.kill().unwrap();
     std::fs::remove_dir_all(fixture.nats.store_dir()).unwrap();
     fixture.nats.start().await.unwrap();
-    let bridge = bridge.waiting_for("no module consumes");
-    let new = fixture.consumer("new", "shop.>");
-    fixture.expect_events(&["placed 1"]);
-
-    // Removing a consumer causes no reconnect.
-    let bridge = bridge.ready();
-    new.stop();
-    fixture.mesh("consumer remove new");
-    bridge.wait_for_http("/readyz", "503");
-    fixture.pika(&json!(["publish", "", "q", "2"]));
+    let _bridge = bridge.waiting_for("new does not consume");
     let _new = fixture.consumer("new", "shop.>");
-    fixture.expect_events(&["placed 1", "placed 2"]);
+    fixture.expect_events(&["placed 1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -306,7 +359,8 @@ async fn original_key_counts_only_for_a_message_that_has_returned() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", {}, "orders", "*"]));
     let _new = fixture.consumer("new", "shop.>");
-    let routes = "to_mesh = [{ take = 'q', event = { a = 'placed', b = 'cancelled' } }]";
+    let routes =
+        "to_mesh = [{ take = 'q', for = 'new', event = { a = 'placed', b = 'cancelled' } }]";
     let bridge = fixture.bridge(routes).ready();
     for (data, exchange, key, died_in) in [
         ("1", "", "q", "delay"),
@@ -332,15 +386,15 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     // These are the documented permissions, but at first without `write`.
     let account = |write| {
         Account::new("bridge", "secret").resource_permissions(
-            "^bridge-unconverted\\.",
+            "^bridge-(unconverted|held)\\.",
             write,
-            "^q$",
+            "^(q|bridge-held\\.q)$",
         )
     };
     fixture.hosts[0].account(&account("^$")).await.unwrap();
     fixture.bridge_url = fixture.hosts[0].url_for("bridge", "secret");
     let _new = fixture.consumer("new", "shop.>");
-    let route = "to_mesh = [{ take = 'q', event = { a = 'placed' } }]";
+    let route = "to_mesh = [{ take = 'q', for = 'new', event = { a = 'placed' } }]";
     let bridge = fixture.bridge(route).ready();
 
     let properties = json!({
@@ -349,11 +403,11 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     });
     let messages = [
         ("a", "^XA^XZ".to_owned(), "not JSON"),
-        ("a", json!("x".repeat(1 << 20)).to_string(), "the limit is"),
+        ("a", json!("x".repeat(1 << 20)).to_string(), "exceeds the limit"),
         ("a", "[".repeat(200) + &"]".repeat(200), "cannot serialize"),
         ("b", "2".to_owned(), "no event for the routing key \"b\""),
     ];
-    let full_frame = json!({ "headers": { "large": "x".repeat(130_950), "small": 1 } });
+    let full_frame = json!({ "headers": { "large": "x".repeat(131_015), "small": 1 } });
     for (key, body, _) in &messages {
         fixture.pika(&json!(["publish", "orders", key, body, properties]));
     }
@@ -373,29 +427,40 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     };
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
+    assert!(messages.iter().all(|(.., reason)| bridge.log().contains(reason)));
     fixture.pika(&json!(["publish", "orders", "a", "?", full_frame]));
     bridge.wait_for_count("q", "unconverted", messages.len() + 1);
     bridge.ready().stop();
 
-    let _bridge = fixture.bridge("to_mesh = [{ take = 'q', event = { b = 'paid' } }]");
-    let kept = messages.each_ref().map(|_| fixture.receive(UNCONVERTED, "ack"));
-    for (key, body, reason) in &messages {
-        let properties = &kept.iter().find(|it| it["body"] == *body).unwrap()["properties"];
+    // The messages that are still unconvertible come back, and the one that fills a frame stays.
+    let bridge = fixture.bridge("to_mesh = [{ take = 'q', for = 'new', event = { b = 'paid' } }]");
+    block_until(|| bridge.log().contains("has 5 messages"));
+    fixture.pika(&json!(["publish", "orders", "a", "0"]));
+    let bridge = bridge.waiting_for("have all gone to bridge-unconverted.shop");
+    bridge.wait_for_count("q", "unconverted", 1);
+    let requeued = fixture.command("bridge bridge.toml --requeue").output().unwrap();
+    assert!(text(&requeued.stdout).starts_with("returned 5 to q\nkept 1"), "{requeued:?}");
+    assert_eq!(requeued.status.code(), Some(1));
+    fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#, "paid 2"]);
+    bridge.wait_for_count("q", "unconverted", 5);
+    bridge.ready();
+
+    let kept = [(); 5].map(|()| fixture.receive(UNCONVERTED, "ack"));
+    let find = |body: &str| &kept.iter().find(|it| it["body"] == body).unwrap()["properties"];
+    for (_, body, _) in &messages[..3] {
+        let properties = find(body);
         assert_eq!(properties["content_type"], "text/plain");
         assert_eq!(properties["reply_to"], "me");
         assert_eq!(properties["expiration"], Value::Null);
         let headers = &properties["headers"];
-        assert_eq!(headers["tenant"], 4);
+        assert_eq!((&headers["tenant"], &headers["x-bridge-key"]), (&json!(4), &json!("a")));
         assert_eq!(headers["x-bridge-expiration"], "600000");
-        assert!(headers["x-bridge-reason"].as_str().unwrap().contains(reason), "{headers}");
-        if *key == "b" {
-            fixture.pika(&json!(["publish", "", headers["x-bridge-queue"], body, properties]));
-        }
+        assert!(headers["x-bridge-reason"].as_str().unwrap().contains("routing key \"a\""));
     }
-    fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#, "paid 2"]);
+    assert!(
+        ["large", "small"].iter().all(|it| find("?")["headers"][it] == full_frame["headers"][it])
+    );
     assert_eq!(fixture.pika(&json!(["depth", "other"])), 0);
-    let headers = &fixture.receive(UNCONVERTED, "ack")["properties"]["headers"];
-    assert_eq!((&headers["small"], &headers["x-bridge-dropped-headers"]), (&json!(1), &json!("1")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -409,7 +474,7 @@ async fn nothing_loops_or_doubles_through_copies_and_retry_queues() {
     let _new = fixture.consumer("new", "shop.>");
     let routes = "to_mesh = [
         { copy = { exchange = 'jobs', key = '*' }, event = { job = 'job' } },
-        { take = 'failed', event = { job = 'failed' } },
+        { take = 'failed', for = 'new', event = { job = 'failed' } },
     ]
     to_rabbitmq = [{ event = 'shop.>', to = { exchange = 'jobs', key = 'job' } }]";
     let bridge = fixture.bridge(routes).ready();
@@ -433,6 +498,29 @@ async fn nothing_loops_or_doubles_through_copies_and_retry_queues() {
     let _bridge = bridge.ready();
     fixture.pika(&json!(["publish", "jobs", "job", "4"]));
     fixture.expect_events(&["job 1", "failed 1", "job 2", "job 3", "job 4"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn copy_without_a_key_receives_everything_and_can_keep_its_queue() {
+    for mesh in [Mesh::Nats, Mesh::RabbitMq] {
+        let mut fixture = Fixture::shared(mesh).await;
+        fixture.pika(&json!(["exchange_declare", "all", "fanout"]));
+        fixture.pika(&json!(["exchange_declare", "some", "topic"]));
+        let old = "to_mesh = [{ copy = { exchange = 'all', key = 'any' }, event = 'a' }]";
+        fixture.bridge(old).waiting_for("no module consumes shop.a").stop();
+        fixture.pika(&json!(["publish", "all", "k", "1"]));
+
+        let _new = fixture.consumer("new", "shop.>");
+        let routes = "to_mesh = [
+            { copy = { exchange = 'all', queue = 'bridge.shop.all.any' }, event = 'a' },
+            { copy = { exchange = 'some' }, event = 'b' },
+        ]";
+        let _bridge = fixture.bridge(routes).ready();
+        fixture.expect_events(&["a 1"]);
+        fixture.pika(&json!(["publish", "some", "k.l", "2"]));
+        fixture.expect_events(&["a 1", "b 2"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

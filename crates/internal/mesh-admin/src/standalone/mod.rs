@@ -9,6 +9,8 @@
 //!
 //! Every function takes a standalone connection whose principal is [`controller`].
 
+mod receivers;
+
 use std::time::Duration;
 
 use futures_util::future::{join3, ready};
@@ -17,7 +19,7 @@ use futures_util::{StreamExt as _, TryFutureExt as _};
 use mesh_core::event::EventPattern;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
-use mesh_core::name::{ConsumerName, EventName, InstanceName, ModuleName, NodeName};
+use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
     AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, PublishOptions, Resource,
     SubscribeOptions, Subscription, TransportError, timeout,
@@ -29,6 +31,8 @@ use mesh_core::topology::{
 };
 use mesh_manifest::ModuleManifest;
 
+use self::receivers::announce_bindings;
+pub use self::receivers::{BRIDGE_SUFFIX, first_unreceived};
 use crate::genesis::floors::Log;
 use crate::genesis::{Alarm, AlarmKind, Cause, Genesis, GenesisError, Status};
 use crate::maintenance::Maintenance;
@@ -40,11 +44,6 @@ const CLUSTER_REPLICAS: u8 = 3;
 const MAX_UPDATES: u32 = 10;
 /// The settings of a consumer that follow from `ordered`.
 const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
-
-/// Starts the subjects on which replicas announce their patterns. No module can have this name.
-const BINDINGS: &str = "mesh.needs._events";
-/// Ends the name of the module that runs a bridge's outgoing routes.
-pub const BRIDGE_SUFFIX: &str = "-to-rabbitmq";
 
 const EXPIRY_HINT: &str = "check for a policy with `expires` (docs/reference/brokers.md)";
 
@@ -166,46 +165,6 @@ async fn has_receiver(controller: &Connection, subject: Subject) -> Result<bool,
         Err(error) if error.kind() == ErrorKind::NoResponders => Ok(false),
         Err(error) => Err(error.into()),
     }
-}
-
-/// Returns whether a module would receive an event. A bridge's outgoing routes do not count, because
-/// they skip what a bridge has emitted.
-///
-/// AMQP cannot list bindings, so there a module counts only while one of its replicas is running.
-///
-/// # Errors
-/// Fails if a request fails.
-pub async fn is_consumed(
-    controller: &Connection,
-    module: &ModuleName,
-    event: &EventName,
-) -> Result<bool, Error> {
-    if !is_nats(controller) {
-        let probe = Subject::new(format!("{BINDINGS}.{module}.{event}"))?;
-        return has_receiver(controller, probe).await;
-    }
-    let subject = Subject::new(Topology::events(format_args!("{module}.{event}")).to_string())?;
-    let floors = controller.administration()?.ack_floors(StreamName::Events).await?;
-    Ok(floors.iter().any(|floor| {
-        let is_module = matches!(&floor.consumer, Resource::Consumer(it)
-            if !it.consumer.as_str().ends_with(BRIDGE_SUFFIX));
-        is_module && floor.filters.iter().any(|filter| filter.matches(&subject))
-    }))
-}
-
-/// Makes a replica count for [`is_consumed`] on AMQP, until the subscriptions are dropped.
-async fn announce_bindings(
-    controller: &Connection,
-    manifest: &ModuleManifest,
-) -> Result<Vec<Subscription>, Error> {
-    let mut subscriptions = Vec::new();
-    if !is_nats(controller) && !manifest.is_bridge() {
-        for filter in EventPattern::minimal_filters(&manifest.consumes) {
-            let filter = Filter::new(format!("{BINDINGS}.{filter}"))?;
-            subscriptions.push(controller.transport().subscribe(filter, <_>::default()).await?);
-        }
-    }
-    Ok(subscriptions)
 }
 
 /// Announces the needs of a replica until the subscriptions are dropped.

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use mesh_admin::standalone;
+use mesh_core::credential::Credential;
 use mesh_core::name::{EventName, ModuleName};
 use mesh_core::port::{ConnectionStates, ErrorKind};
+use mesh_manifest::successors_toml;
 use mesh_sdk::{OutgoingEvent, PublishError};
+use mesh_transport_util::read_credential_file;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::task::unconstrained;
@@ -18,15 +21,16 @@ use tokio::time::sleep;
 use crate::Module;
 use crate::config::Incoming;
 use crate::convert::full_name;
-use crate::status::Obstacle;
+use crate::status::{CHECK_INTERVAL, Obstacle};
 
-/// Listing the consumers is too expensive for every second.
+/// Listing all consumers is too expensive for every second.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Emitter {
     mesh: Module,
     module: ModuleName,
     events: Vec<EventName>,
+    successor: Option<ModuleName>,
     /// The states of the connection, and how many there have been.
     states: Mutex<(ConnectionStates, u64)>,
     /// That number at the latest successful check.
@@ -39,22 +43,37 @@ impl Emitter {
             mesh: mesh.clone(),
             module: route.module.clone(),
             events: route.events.names().cloned().collect(),
+            successor: route.successor.clone(),
             states: Mutex::new((mesh.connections.module.transport().states(), 0)),
             checked: <_>::default(),
         }
     }
 
-    /// Checks that the mesh is reachable, and that a module consumes each event if that can be seen.
+    /// Checks that the mesh is reachable, and that the events would reach their module.
     pub(crate) async fn check(&self) -> Result<(), Obstacle> {
         self.mesh.check_connection()?;
-        let Some(controller) = &self.mesh.connections.controller else { return Ok(()) };
-        for event in &self.events {
-            let is_consumed = standalone::is_consumed(controller, &self.module, event).await;
-            if !is_consumed.map_err(mesh_service::Error::from)? {
-                return Err(Obstacle::Unconsumed(full_name(&self.module, event)));
-            }
+        let Self { module, events, successor, .. } = self;
+        let Some(controller) = &self.mesh.connections.controller else {
+            return successor.as_ref().map_or(Ok(()), |it| self.check_credential(it));
+        };
+        let event = standalone::first_unreceived(controller, module, events, successor.as_ref());
+        let Some(event) = event.await.map_err(mesh_service::Error::from)? else { return Ok(()) };
+        Err(match successor {
+            Some(successor) => Obstacle::Unreceived(successor.clone(), full_name(module, event)),
+            None => Obstacle::Unconsumed(full_name(module, event)),
+        })
+    }
+
+    /// A credential cannot see consumers, but it lists what `mesh apply` has checked and created.
+    fn check_credential(&self, successor: &ModuleName) -> Result<(), Obstacle> {
+        let read = || Ok(Credential::parse(read_credential_file(&mesh_sdk::credential_path()?)?)?);
+        let credential = read().map_err(Obstacle::Credential)?;
+        let mut needed = credential.successors().clone();
+        needed.entry(successor.clone()).or_default().extend(self.events.iter().cloned());
+        if needed == *credential.successors() {
+            return Ok(());
         }
-        Ok(())
+        Err(Obstacle::Unvouched(successor.clone(), self.module.clone(), successors_toml(&needed)))
     }
 
     /// Repeats the check if the connection has changed. Returns the number of its states so far.
@@ -69,12 +88,12 @@ impl Emitter {
     }
 
     /// Withdraws the latest check when an operator has removed a consumer. On AMQP that looks like a
-    /// stopped module, which must not hold up the route's other events.
+    /// stopped module, which holds up a route only if the route is for that module.
     pub(crate) async fn watch_consumers(&self) -> ! {
         let can_list = self.mesh.connections.controller.as_ref().is_some_and(standalone::is_nats);
         loop {
-            sleep(LIST_INTERVAL).await;
-            if can_list && matches!(self.check().await, Err(Obstacle::Unconsumed(_))) {
+            sleep(if self.successor.is_some() { CHECK_INTERVAL } else { LIST_INTERVAL }).await;
+            if (can_list || self.successor.is_some()) && self.check().await.is_err() {
                 *self.checked.lock().await = None;
             }
         }
