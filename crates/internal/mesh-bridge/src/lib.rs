@@ -134,6 +134,7 @@ impl Bridge {
     /// Finishes the messages in progress, so that a restart repeats none, and disconnects. This takes
     /// at most about 8 s.
     pub async fn close(self) {
+        self.statuses.iter().for_each(|status| status.close());
         drop(self.stop);
         let _ = timeout(SHUTDOWN_STEP, self.incoming.join_all()).await;
         join_all(self.modules.iter().map(|module| module.close(SHUTDOWN_STEP))).await;

@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::time::Duration;
 
 use lapin::options::{BasicPublishOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString, is_sendable_short_string};
-use lapin::{BasicProperties, Channel, Confirmation, Connection, Queue};
+use lapin::{BasicProperties, Channel, Confirmation, Connection, Consumer, Queue};
 use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::topology::AmqpArgument;
 use mesh_sdk::Endpoint;
@@ -13,12 +14,16 @@ use mesh_transport_amqp::{connect_lapin, from_lapin};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 use tokio::sync::Mutex;
+use tokio::time::sleep;
 
 use crate::status::Obstacle;
 
 pub(crate) const PERSISTENT: u8 = 2;
 pub(crate) const SHORT_NAME: &str = "a name has at most 255 bytes, and no NUL";
 const REPLY_SUCCESS: u16 = 200;
+/// How long to wait for a message that was counted, but that may have expired or been taken since.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const BLOCKED_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An exchange and a routing key.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -66,6 +71,15 @@ pub(crate) fn short(text: &str) -> Option<ShortString> {
     is_sendable_short_string(text).then(|| text.into())
 }
 
+/// Who fills one of the bridge's queues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Publisher {
+    /// It can wait, so under a policy's length limit the queue refuses messages instead of dropping any.
+    Bridge,
+    /// A copy must not make an old service fail.
+    Producer,
+}
+
 /// A connection with one channel. Each is opened when it is needed, and again after a failure.
 pub(crate) struct Client {
     endpoint: Endpoint,
@@ -104,8 +118,13 @@ impl Client {
         }
     }
 
-    /// Creates one of the bridge's own queues if it is missing. It is replicated, and discards nothing.
-    pub(crate) async fn ensure_queue(&self, name: &ShortString) -> Result<(), TransportError> {
+    /// Creates one of the bridge's own queues if it is missing. It is replicated, and discards nothing
+    /// unless a policy says so.
+    pub(crate) async fn ensure_queue(
+        &self,
+        name: &ShortString,
+        publisher: Publisher,
+    ) -> Result<(), TransportError> {
         if self.count(name).await?.is_some() {
             return Ok(());
         }
@@ -113,6 +132,9 @@ impl Client {
         let mut arguments = FieldTable::default();
         arguments.insert(AmqpArgument::TYPE.into(), text("quorum"));
         arguments.insert(AmqpArgument::DELIVERY_LIMIT.into(), AMQPValue::LongInt(i32::MAX));
+        if publisher == Publisher::Bridge {
+            arguments.insert("x-overflow".into(), text("reject-publish"));
+        }
         let channel = self.channel().await?;
         let declared =
             channel.queue_declare(name.clone(), QueueDeclareOptions::durable(), arguments);
@@ -122,15 +144,42 @@ impl Client {
     /// Declares an exclusive queue, which lasts as long as the connection. Without it, two copies that
     /// start together would both count no consumer. A user without the permission must run only one.
     pub(crate) async fn lock(&self, queue: &ShortString) -> Result<(), Obstacle> {
-        let name = format!("bridge-lock.{queue}");
         let exclusive = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
         let channel = self.channel().await?;
-        let declared = channel.queue_declare(name.into(), exclusive, FieldTable::default()).await;
+        let declared =
+            channel.queue_declare(lock_name(queue), exclusive, FieldTable::default()).await;
         match declared.map_err(failed(Operation::Assert)) {
             Ok(_) => Ok(()),
             Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
             Err(error) if error.kind() == ErrorKind::Broker => Err(Obstacle::OtherCopy(error)),
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns whether RabbitMQ accepts messages now, which it does not in a resource alarm. The probe
+    /// goes to the lock of `queue`, and expires at once. This fails only if the user may never publish.
+    pub(crate) async fn can_publish(&self, queue: &ShortString) -> Result<bool, TransportError> {
+        let channel = self.channel().await?;
+        let probe = async {
+            let _turn = self.turn.lock().await;
+            let properties = BasicProperties::default().with_expiration("0".into());
+            channel
+                .basic_publish("".into(), lock_name(queue), <_>::default(), &[], properties)
+                .await?
+                .await
+        };
+        let blocked = async {
+            while !self.open.lock().await.as_ref().is_some_and(|(it, _)| it.status().blocked()) {
+                sleep(BLOCKED_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = blocked => Ok(false),
+            confirmed = probe => match confirmed.map_err(failed(Operation::Publish)) {
+                Err(error) if error.kind() == ErrorKind::Denied => Err(error),
+                // LavinMQ closes the channel when its disk is full.
+                confirmed => Ok(confirmed.is_ok()),
+            },
         }
     }
 
@@ -159,6 +208,24 @@ impl Client {
         }
         result
     }
+}
+
+fn lock_name(queue: &ShortString) -> ShortString {
+    ShortString::truncated(format!("bridge-lock.{queue}"))
+}
+
+pub(crate) async fn consume(
+    channel: &Channel,
+    queue: &ShortString,
+    prefetch: u16,
+) -> Result<Consumer, TransportError> {
+    channel.basic_qos(prefetch, <_>::default()).await.map_err(failed(Operation::Consume))?;
+    // This is the default priority, but a stream refuses the argument. It must not be taken, because
+    // the bridge would lose its position at every restart.
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-priority".into(), AMQPValue::LongInt(0));
+    let consume = channel.basic_consume(queue.clone(), "".into(), <_>::default(), arguments);
+    consume.await.map_err(failed(Operation::Consume))
 }
 
 /// Returns the counts of a queue. A quorum queue without a leader reports zeros.

@@ -11,13 +11,11 @@ use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::convert::{source_queue, to_returned};
-use crate::rabbitmq::{Address, Client, Message, close, failed};
+use crate::rabbitmq::{Address, Client, IDLE_TIMEOUT, Message, close, consume, failed};
 use crate::status::{Obstacle, Peer};
 use crate::{Config, Error};
 
 const WINDOW: u16 = 64;
-/// How long to wait for a message that was counted, but that someone else may have taken since.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long RabbitMQ may take for a window, which a resource alarm would block.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -64,9 +62,7 @@ async fn return_all(
 ) -> Result<(), Obstacle> {
     let Some(count @ 1..) = reading.count(from).await? else { return Ok(()) };
     let channel = reading.channel().await?;
-    channel.basic_qos(WINDOW, <_>::default()).await.map_err(failed(Operation::Consume))?;
-    let consume = channel.basic_consume(from.clone(), "".into(), <_>::default(), <_>::default());
-    let deliveries = consume.await.map_err(failed(Operation::Consume))?;
+    let deliveries = consume(&channel, from, WINDOW).await?;
     let mut windows = deliveries.take(count as usize).try_ready_chunks(WINDOW.into());
     let mut exists = BTreeMap::new();
     while let Ok(Some(window)) = timeout(IDLE_TIMEOUT, windows.next()).await {

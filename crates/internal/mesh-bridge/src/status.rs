@@ -54,7 +54,9 @@ pub(crate) enum Obstacle {
     OtherConsumer,
     #[error("another copy of the bridge may have the queue: {0}")]
     OtherCopy(TransportError),
-    #[error("the routes are on standby; another bridge with this `module` may be running")]
+    #[error(
+        "the routes are on standby; another bridge with this `module` is running, or has just stopped"
+    )]
     Standby,
     #[error("RabbitMQ stopped delivering")]
     Cancelled,
@@ -116,6 +118,11 @@ impl Status {
 
     pub(crate) fn is_ready(&self) -> bool {
         self.state.lock().waits == 0
+    }
+
+    /// Keeps the route from being ready again, and so from logging that when its tasks are dropped.
+    pub(crate) fn close(&self) {
+        self.state.lock().waits += 1;
     }
 
     /// Returns the counter of the messages with this outcome.

@@ -139,6 +139,7 @@ pub struct Bootstrap {
 
 /// The contents of the file named by `MESH_CREDENTIAL`.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly every document is the larger kind")]
 pub enum Document {
     /// A document that names its principal.
     Scoped(Credential),

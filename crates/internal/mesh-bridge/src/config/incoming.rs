@@ -105,7 +105,7 @@ impl Incoming {
     ) -> Result<Self, ConfigError> {
         let route_span = route.span();
         let route = route.into_inner();
-        let unconverted = queue_name(format!("{UNCONVERTED_PREFIX}{module}"), module.span())?;
+        let unconverted = queue_name(&format!("{UNCONVERTED_PREFIX}{module}"), module.span())?;
         let module = module.get_ref().clone();
         let (span, queue, mode) = match (route.take, route.copy) {
             (Some(queue), None) => (queue.span(), queue.into_inner(), Mode::Take),
@@ -116,7 +116,7 @@ impl Incoming {
                 return Err(error(route_span, "a route needs either `take` or `copy`", REFERENCE));
             }
         };
-        let queue = ordinary_queue(queue, span.clone())?;
+        let queue = ordinary_queue(&queue, span.clone())?;
         if earlier.iter().any(|other| other.queue == queue) {
             let hint = "use one route, with a table of events";
             return Err(error(span, format!("two routes would share the queue {queue}"), hint));
@@ -130,9 +130,9 @@ impl Incoming {
             |rest: &ShortString| *rest == queue || earlier.iter().any(|other| other.queue == *rest);
         Ok(Self {
             events: Events::check(route.event, &module)?,
-            rest: route.rest.map(|rest| check_rest(rest, &by, is_taken)).transpose()?,
+            rest: route.rest.map(|rest| check_rest(&rest, &by, is_taken)).transpose()?,
             concurrency: route.concurrency.as_ref().map_or(Ok(1), check_concurrency)?,
-            held: queue_name(format!("{HELD_PREFIX}{queue}"), span)?,
+            held: queue_name(&format!("{HELD_PREFIX}{queue}"), span)?,
             successor: check_successor(route.successor, &mode, route_span)?,
             body: route.body,
             has_unique_ids: route.unique_message_id,
@@ -189,7 +189,7 @@ fn check_selector(
 }
 
 fn check_rest(
-    rest: Spanned<String>,
+    rest: &Spanned<String>,
     by: &Selector,
     is_taken: impl Fn(&ShortString) -> bool,
 ) -> Result<ShortString, ConfigError> {
@@ -203,7 +203,7 @@ fn check_rest(
             "bind the old consumer's queue to the other keys instead",
         ));
     }
-    let rest = ordinary_queue(rest.into_inner(), span.clone())?;
+    let rest = ordinary_queue(rest.get_ref(), span.clone())?;
     if is_taken(&rest) { Err(rest_is_taken(span)) } else { Ok(rest) }
 }
 
@@ -219,7 +219,7 @@ fn check_concurrency(value: &Spanned<i64>) -> Result<u16, ConfigError> {
     })
 }
 
-fn ordinary_queue(name: String, span: Range<usize>) -> Result<ShortString, ConfigError> {
+fn ordinary_queue(name: &str, span: Range<usize>) -> Result<ShortString, ConfigError> {
     if [UNCONVERTED_PREFIX, HELD_PREFIX].iter().any(|prefix| name.starts_with(prefix)) {
         let message = "a route cannot use a bridge's own unconverted or held messages";
         return Err(error(span, message, "`mesh bridge FILE --requeue` returns them"));
@@ -227,10 +227,10 @@ fn ordinary_queue(name: String, span: Range<usize>) -> Result<ShortString, Confi
     queue_name(name, span)
 }
 
-fn queue_name(name: String, span: Range<usize>) -> Result<ShortString, ConfigError> {
+fn queue_name(name: &str, span: Range<usize>) -> Result<ShortString, ConfigError> {
     let message =
         format!("the queue's name has {} bytes, expected 1 to 255 without NUL", name.len());
-    let name = short(&name).filter(|name| !name.as_str().is_empty());
+    let name = short(name).filter(|name| !name.as_str().is_empty());
     name.ok_or_else(|| error(span, message, REFERENCE))
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use encoding_rs::{Encoding, UTF_8};
-use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
 use lapin::BasicProperties;
 use lapin::types::ShortString;
 use mesh_core::event::Event;
@@ -45,6 +45,11 @@ pub(crate) enum BodyError {
     UnknownEncoding(String, Box<Self>),
     #[error("the route's `body` needs an event whose data is a string")]
     NotString,
+    #[error(
+        "the route declares a compression or a character set, but the bridge sends plain UTF-8; \
+         `body = \"base64\"` sends any bytes"
+    )]
+    Mislabelled,
     #[error("the event's data is not Base64: {0}")]
     NotBase64(#[from] base64::DecodeError),
 }
@@ -91,6 +96,13 @@ impl BodyFormat {
         })
     }
 
+    /// Checks that the properties of an outgoing message are true of its body.
+    pub(super) fn check_declaration(self, properties: &BasicProperties) -> Result<(), BodyError> {
+        let Declaration { compressions, charset, .. } = Declaration::read(properties);
+        let is_plain = compressions.is_empty() && charset.is_none_or(|it| it == UTF_8);
+        if is_plain || self == Self::Base64 { Ok(()) } else { Err(BodyError::Mislabelled) }
+    }
+
     /// Returns the body for an event's data, and its content type.
     pub(super) fn to_body(
         self,
@@ -131,6 +143,8 @@ impl Declaration {
     fn add(&mut self, name: &str) {
         match &*name.trim().to_ascii_lowercase() {
             "" | "identity" | "binary" | "7bit" | "8bit" => {}
+            // The library would read any other byte as Windows-1252.
+            "ascii" | "us-ascii" => self.charset = Some(UTF_8),
             "gzip" | "x-gzip" => self.compressions.push(Compression::Gzip),
             "deflate" => self.compressions.push(Compression::Zlib),
             other => match Encoding::for_label_no_replacement(other.as_bytes()) {
@@ -143,11 +157,15 @@ impl Declaration {
     fn decode<'a>(&self, body: &'a [u8]) -> Result<Cow<'a, str>, BodyError> {
         let mut decompressed = None;
         for compression in self.compressions.iter().rev() {
-            let input = decompressed.as_deref().unwrap_or(body);
-            decompressed = Some(match compression {
-                Compression::Gzip => read_limited(MultiGzDecoder::new(input))?,
-                Compression::Zlib => read_limited(ZlibDecoder::new(input))?,
-            });
+            let mut input = decompressed.as_deref().unwrap_or(body);
+            let output = match compression {
+                Compression::Gzip => read_limited(MultiGzDecoder::new(&mut input))?,
+                Compression::Zlib => read_limited(ZlibDecoder::new(&mut input))?,
+            };
+            if !input.is_empty() {
+                return Err(BodyError::Corrupt(io::Error::other("it has bytes after the end")));
+            }
+            decompressed = Some(output);
         }
         match decompressed {
             Some(bytes) => Ok(self.text(&bytes)?.into_owned().into()),

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use super::body::BodyError;
 use super::headers::{self, HeaderError, value_text};
-use super::moved::{Origin, origin};
+use super::moved::{Origin, origin, source_queue};
 use super::{DIGEST, ID, digest, full_name, hash, text_header};
 use crate::config::{Events, Incoming, Mode, Selector};
 
@@ -46,6 +46,8 @@ pub(crate) enum Unconvertible {
          exchanges ignore that key"
     )]
     OtherKey { key: String, pattern: String },
+    #[error("the route has no event for the message, which its `rest` queue {0} has passed to it")]
+    RestLoop(ShortString),
     #[error(transparent)]
     Header(#[from] HeaderError),
     #[error(transparent)]
@@ -71,6 +73,9 @@ pub(crate) fn to_event<'a>(
     let decode = || route.body.to_data(&message.properties, &message.data);
     let data = matches!(route.by, Selector::Field(..)).then(decode).transpose()?;
     let event = match (choose(route, message, origin.key, data.as_deref()), &route.rest) {
+        (Err(_), Some(rest)) if source_queue(message).as_ref() == Some(rest) => {
+            return Err(Unconvertible::RestLoop(rest.clone()));
+        }
         (Err(_), Some(rest)) => return Ok(Conversion::Rest(rest)),
         (event, _) => event?,
     };

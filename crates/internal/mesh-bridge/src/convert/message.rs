@@ -15,7 +15,9 @@ use crate::rabbitmq::{Message, PERSISTENT, short, text};
 /// Why no retry can turn an event into a message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unsendable {
-    #[error("the event has no {0}; correct the route's `from`, or add `optional = true`")]
+    #[error(
+        "the event has no value in the {0}; correct the route's `from`, or add `optional = true`"
+    )]
     Missing(String),
     #[error("the headers would exceed 128 KiB")]
     TooLarge,
@@ -56,6 +58,7 @@ pub(crate) fn to_message<'a>(
             property.set(&mut properties, &value_text(&value))?;
         }
     }
+    destination.body.check_declaration(&properties)?;
     if !fits_frame(&properties) {
         return Err(Unsendable::TooLarge);
     }

@@ -44,7 +44,7 @@ pub(super) const PROPERTIES: &[Property] = properties! {
     "expiration": expiration, with_expiration, milliseconds, "milliseconds, up to ten years";
     "message-id": message_id, with_message_id, short, TEXT;
     "priority": priority, with_priority, number, "a number from 0 to 255";
-    "reply-to": reply_to, with_reply_to, short, TEXT;
+    "reply-to": reply_to, with_reply_to, reply_address, "a queue's name";
     "timestamp": timestamp, with_timestamp, number, "whole seconds since 1970";
     "type": kind, with_type, short, TEXT;
     "user-id": user_id, with_user_id, short, TEXT;
@@ -69,6 +69,11 @@ impl Property {
     ) -> Result<(), InvalidProperty> {
         (self.set)(properties, text).ok_or(InvalidProperty(self))
     }
+}
+
+/// RabbitMQ refuses its name for direct replies from a channel that does not consume them.
+fn reply_address(text: &str) -> Option<ShortString> {
+    short(text).filter(|_| text != "amq.rabbitmq.reply-to")
 }
 
 fn number<T: std::str::FromStr>(text: &str) -> Option<T> {

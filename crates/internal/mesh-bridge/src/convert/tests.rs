@@ -1,6 +1,6 @@
 //! `mesh-cli` has the property test of headers, which passes them through real brokers.
 
-use std::io::Read as _;
+use std::io::Read;
 
 use flate2::Compression;
 use flate2::read::{GzEncoder, ZlibEncoder};
@@ -46,11 +46,17 @@ fn outcome(route: &Incoming, message: &Delivery) -> String {
     }
 }
 
+fn read_all(mut reader: impl Read) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    reader.read_to_end(&mut bytes).unwrap();
+    bytes
+}
+
 #[test]
 fn body_is_decoded_as_the_message_declares() {
     let json = r#"{"é":1}"#.as_bytes();
-    let gzip = |it| GzEncoder::new(it, Compression::fast()).bytes().flatten().collect::<Vec<u8>>();
-    let zlib = Vec::from_iter(ZlibEncoder::new(json, Compression::fast()).bytes().flatten());
+    let gzip = |it| read_all(GzEncoder::new(it, Compression::fast()));
+    let zlib = read_all(ZlibEncoder::new(json, Compression::fast()));
     let utf16 = Vec::from_iter("\u{feff}{\"é\":1}".encode_utf16().flat_map(u16::to_be_bytes));
     let spaces = vec![b' '; Event::MAX_DATA_BYTES + 1];
     let decoded = r#"e {"é":1}"#;
@@ -63,6 +69,8 @@ fn body_is_decoded_as_the_message_declares() {
         ("json", "content-encoding=deflate", zlib.clone(), decoded),
         ("json", "compression=application/x-gzip", zlib.clone(), decoded),
         ("json", "content-encoding=application/json", json.into(), decoded),
+        ("json", "content-encoding=US-ASCII", json.into(), decoded),
+        ("json", "content-encoding=deflate", zlib.repeat(2), "after the end"),
         ("json", "content-encoding=br", zlib.clone(), "cannot decode \"br\""),
         ("json", "content-encoding=gzip", zlib, "not compressed as"),
         ("json", "content-encoding=gzip", gzip(&spaces), "exceeds the limit"),
@@ -90,6 +98,7 @@ fn event_is_chosen_by_any_part_of_a_message() {
         ("by = 'header:task'", "task=b", "1", "no event for the header task \"b\""),
         ("by = 'header:task'\nrest = 'old'", "task=b", "not JSON", "Rest("),
         ("by = 'header:task'\nrest = 'old'", "task=7", "not JSON", "not JSON"),
+        ("by = 'header:task'\nrest = 'old'", "x-bridge-queue=old", "1", "has passed to it"),
     ] {
         let route = route(&format!("{TAKE}event = {{ 'a.*' = 'placed', 7 = 'paid' }}\n{keys}"));
         let found = outcome(&route, &message("7", fields, body));
@@ -181,7 +190,13 @@ fn route_sets_headers_and_properties_or_sends_nothing() {
 
     let large = format!(r#"{{"a": "{}"}}"#, "x".repeat(MAX_PROPERTIES_BYTES));
     for (keys, data, expected) in [
-        ("headers.type = { from = '/tpye' }", data, "has no field /tpye"),
+        ("headers.type = { from = '/tpye' }", data, "no value in the field /tpye"),
+        (
+            "properties.reply-to = { from = '/a' }",
+            r#"{"a": "amq.rabbitmq.reply-to"}"#,
+            "queue's name",
+        ),
+        ("properties.content-encoding = 'gzip'", data, "plain UTF-8"),
         ("properties.expiration = { from = '/list' }", data, "must be milliseconds"),
         ("headers.a = { from = '/a' }", &large, "exceed 128 KiB"),
         ("body = 'text'", data, "is a string"),

@@ -12,7 +12,7 @@ use super::emitter::Emitter;
 use crate::Module;
 use crate::config::Incoming;
 use crate::convert::{Conversion, Move, Unconvertible, to_event, to_moved};
-use crate::rabbitmq::{Address, Client, Message};
+use crate::rabbitmq::{Address, Client, Message, Publisher};
 use crate::status::{Obstacle, Peer, Status, Wait};
 
 /// A route that has converted a message is not ready again once it fails with this many in a row.
@@ -114,6 +114,18 @@ impl Forwarder {
         self.unconverted.increment(1);
     }
 
+    /// Returns whether RabbitMQ would accept moved messages now.
+    pub(super) async fn can_move(&self) -> Result<bool, Obstacle> {
+        let can_move = self.publishing.can_publish(&self.route.queue).await?;
+        if !can_move {
+            tracing::warn!(
+                queue = %Printable(self.route.queue.as_str()),
+                "RabbitMQ accepts no messages, so a restart now counts towards any delivery limit"
+            );
+        }
+        Ok(can_move)
+    }
+
     /// Returns once another queue has stored copies of the messages, in their order.
     pub(super) async fn move_all<'a>(
         &self,
@@ -133,7 +145,7 @@ impl Forwarder {
         let send = || async {
             let sent = self.publishing.send(&copies).await;
             if matches!(sent, Err(Obstacle::Unroutable(_))) && !matches!(why, Move::Rest(_)) {
-                self.publishing.ensure_queue(queue).await?;
+                self.publishing.ensure_queue(queue, Publisher::Bridge).await?;
             }
             sent
         };

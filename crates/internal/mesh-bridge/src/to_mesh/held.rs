@@ -5,19 +5,47 @@
 //! the *held* queue, as soon as the message arrives a second time. The route forwards that queue before
 //! anything newer, and does not attach while it has messages.
 //!
-//! A policy can give the held queue a limit too. Only its first message is ever fetched, and if that
-//! has been fetched before, all are replaced with new copies.
+//! A policy can give the held queue a limit too, so a route [renews](renew) its messages first.
+//!
+//! In a resource alarm, nothing can be moved, and consuming must go on to relieve it.
 
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use lapin::Channel;
 use lapin::message::Delivery;
-use mesh_core::port::{Operation, TransportError};
+use lapin::options::BasicAckOptions;
+use mesh_core::port::{ErrorKind, Operation, TransportError};
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::acks::Acks;
 use super::forwarder::Forwarder;
 use crate::convert::{Move, is_counted_redelivery};
-use crate::rabbitmq::failed;
+use crate::rabbitmq::{IDLE_TIMEOUT, close, consume, failed, inspect};
+
+/// Replaces the held messages with copies that have never been delivered.
+///
+/// One consumer fetches them all, and one frame acknowledges them all. If this is interrupted, they
+/// therefore return in their order, before any copies.
+pub(super) async fn renew(forwarder: &Forwarder, channel: &Channel) -> Result<(), TransportError> {
+    let queue = &forwarder.route.held;
+    let count = inspect(channel, queue).await?.message_count();
+    let Ok(count @ 1..) = u16::try_from(count) else { return Ok(()) };
+    let mut deliveries = consume(channel, queue, count).await?;
+    let mut messages = Vec::new();
+    while messages.len() < count.into() {
+        let Ok(Some(Ok(message))) = timeout(IDLE_TIMEOUT, deliveries.next()).await else {
+            close(channel).await;
+            return Err(TransportError::new(ErrorKind::TimedOut, Operation::Consume));
+        };
+        messages.push(message);
+    }
+    let cancel = channel.basic_cancel(deliveries.tag(), <_>::default());
+    cancel.await.map_err(failed(Operation::Consume))?;
+    forwarder.move_all(&messages, Move::Held).await;
+    let ack = messages[messages.len() - 1].ack(BasicAckOptions { multiple: true });
+    ack.await.map(drop).map_err(failed(Operation::Consume))
+}
 
 /// Forwards the held queue until it is empty, or `is_stopping` between two messages.
 pub(super) async fn drain(
@@ -25,26 +53,14 @@ pub(super) async fn drain(
     channel: &Channel,
     is_stopping: impl Fn() -> bool + Send,
 ) -> Result<(), TransportError> {
-    let fetch = || async {
-        let fetched = channel.basic_get(forwarder.route.held.clone(), <_>::default()).await;
-        fetched.map(|it| it.map(|it| it.delivery)).map_err(failed(Operation::Consume))
-    };
+    let fetch = || channel.basic_get(forwarder.route.held.clone(), <_>::default());
     while !is_stopping()
-        && let Some(first) = fetch().await?
+        && let Some(message) = fetch().await.map_err(failed(Operation::Consume))?
     {
-        let mut fetched = vec![first];
-        if fetched[0].redelivered {
-            while let Some(next) = fetch().await? {
-                fetched.push(next);
-            }
-            forwarder.move_all(&fetched, Move::Held).await;
-        } else if let Err(reason) = forwarder.forward(&fetched[0]).await {
-            forwarder.set_aside(&fetched[0], &reason).await;
+        if let Err(reason) = forwarder.forward(&message).await {
+            forwarder.set_aside(&message, &reason).await;
         }
-        // If this is interrupted, the originals that remain are the oldest, so none overtakes a copy.
-        for message in fetched.iter().rev() {
-            message.ack(<_>::default()).await.map_err(failed(Operation::Consume))?;
-        }
+        message.ack(<_>::default()).await.map_err(failed(Operation::Consume))?;
     }
     Ok(())
 }
@@ -53,6 +69,7 @@ pub(super) async fn drain(
 pub(super) struct Held<'a> {
     forwarder: &'a Forwarder,
     channel: &'a Channel,
+    can_move: bool,
     state: watch::Sender<State>,
 }
 
@@ -64,8 +81,8 @@ struct State {
 }
 
 impl<'a> Held<'a> {
-    pub(super) fn new(forwarder: &'a Forwarder, channel: &'a Channel) -> Self {
-        Self { forwarder, channel, state: <_>::default() }
+    pub(super) fn new(forwarder: &'a Forwarder, channel: &'a Channel, can_move: bool) -> Self {
+        Self { forwarder, channel, can_move, state: <_>::default() }
     }
 
     /// Moves the redelivered messages to the held queue, and returns the others once it is their turn.
@@ -75,7 +92,8 @@ impl<'a> Held<'a> {
         mut messages: Vec<Delivery>,
         acks: &Acks,
     ) -> Option<Vec<Delivery>> {
-        let redelivered = Vec::from_iter(messages.extract_if(.., |it| is_counted_redelivery(it)));
+        let must_move = |it: &mut Delivery| self.can_move && is_counted_redelivery(it);
+        let redelivered = Vec::from_iter(messages.extract_if(.., must_move));
         if !redelivered.is_empty() {
             self.forwarder.move_all(&redelivered, Move::Held).await;
             self.notify();

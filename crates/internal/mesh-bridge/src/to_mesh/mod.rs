@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures_util::future::{FusedFuture as _, join};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::types::ShortString;
 use lapin::{Channel, Consumer};
 use mesh_core::port::Operation;
 use mesh_sdk::Endpoint;
@@ -39,7 +39,7 @@ use self::forwarder::Forwarder;
 use self::held::Held;
 use crate::Module;
 use crate::config::{Incoming, Mode};
-use crate::rabbitmq::{Client, close, failed, inspect};
+use crate::rabbitmq::{Client, Publisher, close, consume, failed, inspect};
 use crate::status::{CHECK_INTERVAL, Obstacle, Peer, Status, Wait};
 
 /// The prefetch of an ordered route. It must stay the same, because a quorum queue keeps the order of
@@ -56,6 +56,13 @@ pub(crate) struct Source {
     /// Each route has a connection, because RabbitMQ can close one for the failure of a single queue.
     consuming: Client,
     status: Arc<Status>,
+}
+
+struct Attachment {
+    channel: Channel,
+    deliveries: Consumer,
+    /// Whether RabbitMQ accepted messages. If not, redelivered ones go straight to the mesh.
+    can_move: bool,
 }
 
 impl Source {
@@ -79,11 +86,9 @@ impl Source {
 
     /// Forwards messages until the sender of `stop` is dropped.
     pub(crate) async fn run(self, mut waiting: Wait, mut stop: watch::Receiver<()>) {
-        while let Some((channel, deliveries)) =
-            self.status.retry(|| self.attach(stop.clone())).await
-        {
+        while let Some(attachment) = self.status.retry(|| self.attach(stop.clone())).await {
             drop(waiting);
-            match self.run_attached(&channel, deliveries, &mut stop).await {
+            match self.run_attached(attachment, &mut stop).await {
                 Some(wait) => waiting = wait,
                 None => return,
             }
@@ -91,18 +96,21 @@ impl Source {
     }
 
     /// Returns `None` if the bridge is stopping.
-    async fn attach(
-        &self,
-        mut stop: watch::Receiver<()>,
-    ) -> Result<Option<(Channel, Consumer)>, Obstacle> {
-        let channel = tokio::select! {
+    async fn attach(&self, mut stop: watch::Receiver<()>) -> Result<Option<Attachment>, Obstacle> {
+        let (channel, can_move) = tokio::select! {
             biased;
             _ = stop.changed() => return Ok(None),
             prepared = self.prepare() => prepared?,
         };
         let is_stopping = || stop.has_changed().is_err();
+        let forward_held = async {
+            if can_move {
+                held::renew(&self.forwarder, &channel).await?;
+            }
+            held::drain(&self.forwarder, &channel, is_stopping).await
+        };
         tokio::select! {
-            drained = held::drain(&self.forwarder, &channel, is_stopping) => drained?,
+            forwarded = forward_held => forwarded?,
             never = self.keep_queues() => never,
             never = self.forwarder.emitter.watch_consumers() => never,
         }
@@ -110,17 +118,17 @@ impl Source {
             close(&channel).await;
             return Ok(None);
         }
-        self.answer_of_queue(self.consume()).await.map(Some)
+        self.answer_of_queue(self.consume(can_move)).await.map(Some)
     }
 
-    async fn prepare(&self) -> Result<Channel, Obstacle> {
+    async fn prepare(&self) -> Result<(Channel, bool), Obstacle> {
         // This comes first, so that the queue exists and collects messages while the route waits.
         self.status.answer_of(Peer::RabbitMq, self.declare_queues()).await?;
         self.status.answer_of(Peer::Mesh, self.forwarder.emitter.check()).await?;
         self.answer_of_queue(async {
             self.expect_consumers(&self.consuming.channel().await?, 0).await?;
             self.consuming.lock(&self.route().queue).await?;
-            Ok(self.consuming.channel().await?)
+            Ok((self.consuming.channel().await?, self.forwarder.can_move().await?))
         })
         .await
     }
@@ -134,11 +142,11 @@ impl Source {
         let Incoming { queue, mode, rest, held, unconverted, .. } = self.route();
         match mode {
             Mode::Take => drop(inspect(&self.consuming.channel().await?, queue).await?),
-            Mode::Copy(_) => self.consuming.ensure_queue(queue).await?,
+            Mode::Copy(_) => self.consuming.ensure_queue(queue, Publisher::Producer).await?,
         }
         self.bind_copy(&self.consuming.channel().await?).await?;
-        self.consuming.ensure_queue(unconverted).await?;
-        self.consuming.ensure_queue(held).await?;
+        self.consuming.ensure_queue(unconverted, Publisher::Bridge).await?;
+        self.consuming.ensure_queue(held, Publisher::Bridge).await?;
         if let Some(rest) = rest {
             inspect(&self.consuming.channel().await?, rest).await?;
         }
@@ -171,24 +179,16 @@ impl Source {
     }
 
     /// Becomes the queue's only consumer.
-    async fn consume(&self) -> Result<(Channel, Consumer), Obstacle> {
-        let queue = &self.route().queue;
+    async fn consume(&self, can_move: bool) -> Result<Attachment, Obstacle> {
         let channel = self.consuming.channel().await?;
         self.expect_consumers(&channel, 0).await?;
-        let qos = channel.basic_qos(self.prefetch(), <_>::default());
-        qos.await.map_err(failed(Operation::Consume))?;
-        // This is the default priority, but a stream refuses the argument. It must not be taken,
-        // because the bridge would lose its position at every restart.
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-priority".into(), AMQPValue::LongInt(0));
-        let consume = channel.basic_consume(queue.clone(), "".into(), <_>::default(), arguments);
-        let deliveries = consume.await.map_err(failed(Operation::Consume))?;
+        let deliveries = consume(&channel, &self.route().queue, self.prefetch()).await?;
         // Another consumer may have started meanwhile, or have been hidden by an election.
         if let Err(obstacle) = self.expect_consumers(&channel, 1).await {
             close(&channel).await;
             return Err(obstacle);
         }
-        Ok((channel, deliveries))
+        Ok(Attachment { channel, deliveries, can_move })
     }
 
     fn prefetch(&self) -> u16 {
@@ -198,13 +198,13 @@ impl Source {
     /// Forwards messages until the route must detach. Returns `None` if the bridge is stopping.
     async fn run_attached(
         &self,
-        channel: &Channel,
-        deliveries: Consumer,
+        Attachment { channel, deliveries, can_move }: Attachment,
         stop: &mut watch::Receiver<()>,
     ) -> Option<Wait> {
+        let channel = &channel;
         let tag = deliveries.tag();
         let acks = Acks::default();
-        let held = Held::new(&self.forwarder, channel);
+        let held = Held::new(&self.forwarder, channel, can_move);
         let forward_all = self.forward_all(channel, deliveries, &acks, &held);
         let mut forwarding = pin!(join(forward_all, held.run()).fuse());
         let wait = tokio::select! {

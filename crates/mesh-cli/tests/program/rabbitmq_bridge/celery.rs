@@ -115,4 +115,8 @@ async fn full_tier_celery_application_moves_one_task_at_a_time() {
         }
     }
     assert_eq!(runs("old", "invoice"), [""; 0]);
+
+    fixture.write("later.py", "import tasks\ntasks.mail.apply_async([0], countdown=600)");
+    let _later = python("later", "later.py");
+    block_until(|| fixture.mesh("dlq list").contains("shop.mail"));
 }

@@ -16,9 +16,10 @@ mod round_trip;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use mesh_tests::servers::Direction;
 use mesh_tests::servers::rabbit::{self, Account};
-use mesh_tests::wait::block_until;
+use mesh_tests::wait::{block_until, wait};
 use serde_json::{Value, json};
 
 use self::fixture::{Fixture, Mesh, Process};
@@ -275,7 +276,7 @@ async fn restarts_do_not_exhaust_a_delivery_limit() {
     fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum" }, "orders", "*"]));
     let _new = fixture.consumer("new", "shop.>");
     let nats = async_nats::connect(fixture.nats.url()).await.unwrap();
-    let jetstream = async_nats::jetstream::new(nats);
+    let jetstream = async_nats::jetstream::new(nats.clone());
     let mut config = jetstream.get_stream("EVENTS").await.unwrap().cached_info().config.clone();
     let max_bytes = std::mem::replace(&mut config.max_bytes, 1);
     jetstream.update_stream(&config).await.unwrap();
@@ -285,10 +286,12 @@ async fn restarts_do_not_exhaust_a_delivery_limit() {
         fixture.pika(&json!(["publish", "orders", "a", number.to_string()]));
     }
     let route = TAKE.replace("'placed'", "{ a = 'placed' }");
-    for _ in 0..5 {
+    for start in 0..5 {
+        let mut attempts = nats.subscribe("mesh.events.>").await.unwrap();
         let bridge = fixture.bridge(&route);
-        // By then, the route has stored all that it has fetched a second time.
-        block_until(|| bridge.log().contains("the mesh has not answered"));
+        wait(attempts.next()).await;
+        // The second start can publish the first message while it is still moving the others.
+        block_until(|| start != 1 || bridge.log().contains("the mesh has not answered"));
     }
     config.max_bytes = max_bytes;
     jetstream.update_stream(&config).await.unwrap();
@@ -301,6 +304,22 @@ async fn restarts_do_not_exhaust_a_delivery_limit() {
     fixture.pika(&json!(["publish", "", "bridge-held.q", "40", origin]));
     assert_eq!(fixture.mesh("bridge bridge.toml --requeue"), "returned 1 to q\n");
     fixture.expect("q", &["40"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_redelivered_messages_are_forwarded_in_a_resource_alarm() {
+    let rabbitmq = rabbit::RabbitServer::launch(rabbit::RabbitConfig::new()).await.unwrap();
+    let mut fixture = Fixture::new(&rabbitmq, Mesh::Nats).await;
+    fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum" }]));
+    fixture.pika(&json!(["publish", "", "q", "1"]));
+    fixture.pika(&json!(["return_all", "q"]));
+    let _new = fixture.consumer("new", "shop.>");
+    rabbitmq.control(&["set_vm_memory_high_watermark", "absolute", "1000"]).await.unwrap();
+    block_until(|| rabbitmq.log().contains("memory resource limit alarm set"));
+    let bridge = fixture.bridge(TAKE);
+    fixture.expect_events(&["placed 1"]);
+    assert!(bridge.log().contains("accepts no messages"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -395,6 +414,11 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.bridge_url = fixture.hosts[0].url_for("bridge", "secret");
     let _new = fixture.consumer("new", "shop.>");
     let route = "to_mesh = [{ take = 'q', for = 'new', event = { a = 'placed' } }]";
+    drop(fixture.bridge(route).waiting_for("ACCESS_REFUSED"));
+    fixture.hosts[0].account(&account(r"^(amq\.default|)$")).await.unwrap();
+    fixture.pika(&json!(["queue_delete", UNCONVERTED]));
+    let full = json!({ "x-max-length": 0, "x-overflow": "reject-publish" });
+    fixture.pika(&json!(["declare", UNCONVERTED, full]));
     let bridge = fixture.bridge(route).ready();
 
     let properties = json!({
@@ -413,18 +437,8 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     }
     fixture.pika(&json!(["publish", "orders", "a", r#"{"b": 1.0, "a": 2}"#]));
     fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#]);
-    let bridge = bridge.waiting_for("ACCESS_REFUSED");
+    let bridge = bridge.waiting_for("may be full");
     fixture.pika(&json!(["queue_delete", UNCONVERTED]));
-    let permitted = account(r"^(amq\.default|)$");
-    // A bridge that loses its connection stores the messages that it holds twice.
-    let bridge = if rabbit::shared().await.unwrap().disconnects_on_permission_change() {
-        drop(bridge);
-        fixture.hosts[0].account(&permitted).await.unwrap();
-        fixture.bridge(route)
-    } else {
-        fixture.hosts[0].account(&permitted).await.unwrap();
-        bridge
-    };
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
     assert!(messages.iter().all(|(.., reason)| bridge.log().contains(reason)));
