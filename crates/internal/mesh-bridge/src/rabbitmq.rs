@@ -162,11 +162,13 @@ impl Client {
         let channel = self.channel().await?;
         let probe = async {
             let _turn = self.turn.lock().await;
-            let properties = BasicProperties::default().with_expiration("0".into());
-            channel
-                .basic_publish("".into(), lock_name(queue), <_>::default(), &[], properties)
-                .await?
-                .await
+            // RabbitMQ blocks a connection only after its first message.
+            for _ in 0..2 {
+                let (key, options) = (lock_name(queue), BasicPublishOptions::default());
+                let properties = BasicProperties::default().with_expiration("0".into());
+                channel.basic_publish("".into(), key, options, &[], properties).await?.await?;
+            }
+            Ok(())
         };
         let blocked = async {
             while !self.open.lock().await.as_ref().is_some_and(|(it, _)| it.status().blocked()) {
