@@ -82,7 +82,8 @@ impl Forwarder {
             Conversion::Event(converted) => *converted,
             Conversion::Echo => return Ok(&self.skipped),
             Conversion::Rest(queue) => {
-                self.move_all([message], Move::Rest(queue)).await;
+                // This keeps the future of an ordinary message small.
+                Box::pin(self.move_all([message], Move::Rest(queue))).await;
                 return Ok(&self.passed);
             }
         };

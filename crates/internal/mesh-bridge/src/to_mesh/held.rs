@@ -9,8 +9,12 @@
 //!
 //! In a resource alarm, nothing can be moved, and consuming must go on to relieve it.
 
-use futures_util::StreamExt as _;
+use std::iter;
+use std::pin::Pin;
+
 use futures_util::future::join_all;
+use futures_util::stream::Peekable;
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use lapin::Channel;
 use lapin::message::Delivery;
 use lapin::options::BasicAckOptions;
@@ -85,23 +89,27 @@ impl<'a> Held<'a> {
         Self { forwarder, channel, can_move, state: <_>::default() }
     }
 
-    /// Moves the redelivered messages to the held queue, and returns the others once it is their turn.
-    /// Returns `None` if the route stops before that.
-    pub(super) async fn admit(
+    /// Moves redelivered messages to the held queue, and returns the next other one once it is its turn.
+    /// Returns `None` if the deliveries end or the route stops before that.
+    pub(super) async fn next<S: Stream<Item = Delivery> + Send + Unpin>(
         &self,
-        mut messages: Vec<Delivery>,
+        deliveries: &mut Peekable<S>,
         acks: &Acks,
-    ) -> Option<Vec<Delivery>> {
-        let must_move = |it: &mut Delivery| self.can_move && is_counted_redelivery(it);
-        let redelivered = Vec::from_iter(messages.extract_if(.., must_move));
-        if !redelivered.is_empty() {
-            self.forwarder.move_all(&redelivered, Move::Held).await;
+    ) -> Option<Delivery> {
+        let must_move = |it: &Delivery| self.can_move && is_counted_redelivery(it);
+        loop {
+            let first = deliveries.next().await?;
+            if !must_move(&first) {
+                let is_empty = |state: &State| state.additions == 0;
+                let is_first = is_empty(&self.state.borrow());
+                return (is_first || is_empty(&self.wait_for(is_empty).await)).then_some(first);
+            }
+            let arrived = || Pin::new(&mut *deliveries).next_if(must_move).now_or_never()?;
+            let messages = Vec::from_iter([first].into_iter().chain(iter::from_fn(arrived)));
+            Box::pin(self.forwarder.move_all(&messages, Move::Held)).await;
             self.notify();
-            join_all(redelivered.iter().map(|message| acks.send(message))).await;
+            join_all(messages.iter().map(|message| acks.send(message))).await;
         }
-        // Without new messages, further redelivered ones must not wait.
-        let may_go = |state: &State| messages.is_empty() || state.additions == 0;
-        may_go(&self.wait_for(may_go).await).then_some(messages)
     }
 
     /// Notes that the queue has messages.

@@ -246,23 +246,20 @@ impl Source {
         acks: &Acks,
         held: &Held<'_>,
     ) {
-        deliveries
-            .scan((), |(), next| ready(next.ok()))
-            .ready_chunks(self.prefetch().into())
-            // RabbitMQ delivers the prefetched messages of a lost channel again.
-            .take_while(|_| ready(channel.status().connected()))
-            .then(|messages| held.admit(messages, acks))
-            .scan((), |(), admitted| ready(admitted))
-            .flat_map(stream::iter)
-            // Without this, the compiler cannot prove that the future is `Send`.
+        // RabbitMQ delivers the prefetched messages of a lost channel again.
+        let is_open = || channel.status().connected();
+        let deliveries = deliveries.scan((), |(), next| ready(next.ok().filter(|_| is_open())));
+        let next = |mut deliveries| async {
+            held.next(&mut deliveries, acks).await.map(|message| (message, deliveries))
+        };
+        stream::unfold(deliveries.boxed().peekable(), next)
             .boxed()
-            .take_while(|_| ready(channel.status().connected()))
             .map(async |message| (self.forwarder.forward(&message).await, message))
             .buffer_unordered(self.route().concurrency.into())
             // Later messages do not wait for an unconverted one. The prefetch limits their number.
             .for_each_concurrent(None, async |(result, message)| {
                 if let Err(reason) = result {
-                    self.forwarder.set_aside(&message, &reason).await;
+                    Box::pin(self.forwarder.set_aside(&message, &reason)).await;
                 }
                 acks.send(&message).await;
             })

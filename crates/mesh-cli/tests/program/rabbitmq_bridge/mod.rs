@@ -416,10 +416,13 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     let route = "to_mesh = [{ take = 'q', for = 'new', event = { a = 'placed' } }]";
     drop(fixture.bridge(route).waiting_for("ACCESS_REFUSED"));
     fixture.hosts[0].account(&account(r"^(amq\.default|)$")).await.unwrap();
-    fixture.pika(&json!(["queue_delete", UNCONVERTED]));
-    let full = json!({ "x-max-length": 0, "x-overflow": "reject-publish" });
-    fixture.pika(&json!(["declare", UNCONVERTED, full]));
+    let limit = |max| json!({ "pattern": "unconverted", "definition": { "max-length": max } });
+    let (management, host) =
+        (fixture.hosts[0].management().clone(), fixture.hosts[0].name().to_owned());
+    management.put(&["policies", &host, "limit"], &limit(0)).await.unwrap();
     let bridge = fixture.bridge(route).ready();
+    // RabbitMQ confirms what is under way to a queue that it deletes, so this comes first.
+    fixture.pika(&json!(["queue_delete", UNCONVERTED]));
 
     let properties = json!({
         "content_type": "text/plain", "reply_to": "me", "expiration": "600000",
@@ -438,7 +441,8 @@ async fn unconvertible_messages_are_kept_and_can_be_moved_back() {
     fixture.pika(&json!(["publish", "orders", "a", r#"{"b": 1.0, "a": 2}"#]));
     fixture.expect_events(&[r#"placed {"b": 1.0, "a": 2}"#]);
     let bridge = bridge.waiting_for("may be full");
-    fixture.pika(&json!(["queue_delete", UNCONVERTED]));
+    // RabbitMQ 3.10 keeps refusing a channel if the limit is removed instead.
+    management.put(&["policies", &host, "limit"], &limit(100)).await.unwrap();
     bridge.wait_for_count("q", "unconverted", messages.len());
     assert_eq!(bridge.log().matches("never replies").count(), 1);
     assert!(messages.iter().all(|(.., reason)| bridge.log().contains(reason)));
