@@ -36,7 +36,6 @@ pub struct DirectError {
 
 /// The cause of a [`DirectError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
-#[expect(clippy::exhaustive_enums, reason = "each case decides whether to use the backbone")]
 pub enum DirectErrorKind {
     /// No endpoint is known or usable, so nothing was sent.
     #[error("no direct route")]

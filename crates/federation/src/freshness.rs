@@ -1,6 +1,5 @@
 /// Whether a cached value may be returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
 pub enum Freshness {
     /// Use the cached value if it has not expired.
     Cached,

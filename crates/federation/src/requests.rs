@@ -60,7 +60,6 @@ struct Request {
 
 /// Limits on the number of pending requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct RequestLimits {
     /// Maximum for one called realm. Default: 4,096.
     pub per_realm: usize,

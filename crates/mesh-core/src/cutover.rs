@@ -30,7 +30,6 @@ pub fn takes_part(user: &Principal) -> bool {
 /// process whether a broker that it cannot reach may hold older events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(clippy::exhaustive_enums, reason = "a process must handle every phase")]
 pub enum UserPhase {
     /// The target has no events.
     #[default]
@@ -47,7 +46,6 @@ pub enum UserPhase {
 
 /// Asks every process of a user to check the marker and to send an [`Answer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "the orchestrator builds it")]
 pub struct Request {
     /// Repeated in each answer.
     pub id: u64,
@@ -73,7 +71,6 @@ impl Request {
 /// Whether a module may read its event queue on the source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[expect(clippy::exhaustive_enums, reason = "a permission has two states")]
 pub enum QueueAccess {
     /// The module reads both brokers.
     #[default]
@@ -84,7 +81,6 @@ pub enum QueueAccess {
 
 /// The state of one process. It tells the orchestrator when to act, but is never taken as proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "the SDK builds it")]
 pub struct Answer {
     /// The ID of the request.
     pub id: u64,

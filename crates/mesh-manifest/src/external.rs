@@ -44,7 +44,6 @@ pub struct AdoptedServer {
 
 /// How the mesh file identifies the certificate of an [`AmqpBroker`] or an [`AdoptedServer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "one for each kind of `ServerTrust`")]
 pub enum BrokerTrust {
     /// The key `fingerprint`.
     Pinned(Fingerprints),

@@ -18,7 +18,6 @@ const MAX_WINDOW: usize = 1 << 16;
 /// let options = AmqpOptions { heartbeat: Duration::from_secs(5), ..AmqpOptions::default() };
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AmqpOptions {
     /// Timeout for connecting to each server, from DNS lookup to authentication. Default: 15 s.
     pub connect_timeout: Duration,

@@ -20,7 +20,6 @@ pub(crate) enum Login {
 
 /// A user in a server's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers must set every field")]
 pub struct User {
     /// The login name, such as `mail.n1` or `controller-edge`.
     pub name: String,

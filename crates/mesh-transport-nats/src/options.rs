@@ -20,7 +20,6 @@ const MAX_CAPACITY: usize = 1 << 24;
 /// let options = NatsOptions { ping_interval: Duration::from_secs(5), ..NatsOptions::default() };
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct NatsOptions {
     /// Timeout for connecting to one server, from DNS lookup to authentication. Default: 15 s,
     /// because a restarted server verifies the passwords of all its clients sequentially.

@@ -47,7 +47,6 @@ pub struct NatsSeats {
 /// The result of [`NatsSeats::take`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "a seat is either free or held")]
 pub enum TakeOutcome {
     /// The caller holds the seat.
     Acquired,
@@ -58,7 +57,6 @@ pub enum TakeOutcome {
 /// The result of [`NatsSeats::release`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "a seat is free, ours or held by another")]
 pub enum ReleaseOutcome {
     /// The seat was released.
     Released,

@@ -86,7 +86,6 @@ impl Default for ServerOptions {
 
 /// The PEM files of a server's identity.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "an identity has these two files")]
 pub struct TlsFiles {
     /// The certificate chain, starting with the server's certificate.
     pub certificate: PathBuf,

@@ -18,7 +18,6 @@ use crate::limiter::Permit;
 /// that the message names as its sender.
 #[derive(Debug)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 pub enum Action<'a> {
     /// Do nothing: the message was dropped.
     Drop(DroppedMessage),
@@ -112,7 +111,6 @@ pub struct OutgoingReply {
 /// The result of [`Edge::handle_reply`](super::Edge::handle_reply).
 #[derive(Debug)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 #[allow(clippy::large_enum_variant, reason = "destructured immediately")]
 pub enum ReplyOutcome {
     /// The reply to send to the calling realm.

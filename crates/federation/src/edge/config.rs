@@ -147,7 +147,6 @@ impl Default for EdgeLimits {
 
 /// Options for the connections and tasks of an [`EdgeGateway`](super::EdgeGateway).
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct GatewayOptions {
     /// A second backbone on which the gateway receives, but never sends. Default: none.
     ///
@@ -221,7 +220,6 @@ impl Default for GatewayOptions {
 
 /// The queue group for a realm's mailboxes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
 pub enum QueueGroupMode {
     /// The group `mx-edge` if the backbone supports queue groups, and otherwise none.
     Auto,
@@ -233,7 +231,6 @@ pub enum QueueGroupMode {
 
 /// How a gateway subscribes to replies from components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
 pub enum ReplySubscriptionMode {
     /// One subscription to `mx/1/<realm>/_reply.*` if the local bus supports wildcards, and
     /// otherwise one per request.

@@ -71,7 +71,6 @@ pub trait AsyncGuard: Send + Sync + fmt::Debug {
 /// The three lease commands of `_federation` are exempt (protocol §8). This guard runs before the
 /// policy and is always enforced. Its name in decisions and counters is `closed`.
 #[derive(Debug, Clone, Copy, Default)]
-#[expect(clippy::exhaustive_structs, reason = "has no settings")]
 pub struct InternalPathGuard;
 
 const LEASE_COMMANDS: [&str; 3] = [

@@ -119,7 +119,6 @@ impl EdgeStatus {
 
 /// One of a gateway's connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a gateway has no other connections")]
 pub enum Side {
     /// The backbone that realms share.
     Backbone,

@@ -68,7 +68,6 @@ pub struct FederationFacade {
 
 /// Options for a [`FederationFacade`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct FederationOptions {
     /// Limits on the duration and number of leases.
     pub limits: LeaseLimits,
@@ -133,7 +132,6 @@ pub struct FederationStatus {
 
 /// The result of [`FederationFacade::close`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "a single counter")]
 pub struct FederationReport {
     /// The number of queued events and notices that were discarded at the timeout.
     pub discarded: usize,

@@ -29,7 +29,6 @@ const VERSION: u8 = 1;
 
 /// Options for a facade that has a [`store`](super::FederationOptions::store).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct FailoverOptions {
     /// The name of this gateway, unique among the running gateways of its realm.
     ///

@@ -53,7 +53,6 @@ struct Inner {
 
 /// Options for a [`LocalRequestReplyClient`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct LocalOptions {
     /// Timeout for a request. Default: 5 s.
     pub timeout: Duration,

@@ -64,7 +64,6 @@ struct Inner {
 
 /// Options for a [`ComponentHost`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct HostOptions {
     /// Maximum number of concurrent calls per path. Default: 64.
     pub concurrency: NonZeroUsize,

@@ -106,7 +106,6 @@ impl Policy for BothPolicies {
 
 /// Options for a [`RealmClient`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct RealmOptions {
     /// Timeout for a call. Default: 10 s, twice the timeout of a remote gateway.
     pub timeout: Duration,
@@ -168,7 +167,6 @@ impl Default for RealmOptions {
 
 /// Options for one call or event.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct CallOptions {
     /// Overrides the client's timeout.
     pub timeout: Option<Duration>,

@@ -30,7 +30,6 @@ pub struct ResolvedClient {
 /// The route that a message took.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 pub enum SendOutcome {
     /// The direct route.
     Direct,

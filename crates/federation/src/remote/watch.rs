@@ -71,7 +71,6 @@ pub struct Watch {
 /// An item from [`Watch::next`].
 #[derive(Debug, Clone)]
 #[must_use]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 pub enum WatchEvent {
     /// The exact body of an event.
     Event(RawJson<'static>),

@@ -25,7 +25,6 @@ use crate::outbox::{Backlog, Outbox, Sender};
 
 /// Options for a [`RouterBridge`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct RouterOptions {
     /// A [second backbone](crate::edge::GatewayOptions::also_listen) on which the router receives,
     /// but never sends. Default: none.
@@ -91,7 +90,6 @@ const MAX_FAILING_LINKS: usize = 256;
 
 /// The result of [`RouterBridge::close`]. Messages that were still in the inbox are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "two counters")]
 pub struct RouterReport {
     /// Queued messages that were published, or counted as dropped, before the timeout.
     pub finished: u64,

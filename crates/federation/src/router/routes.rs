@@ -42,7 +42,6 @@ pub struct Routes {
 
 /// The routing decision for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "callers handle every case")]
 pub enum Hop<'r> {
     /// Deliver the message unchanged to the gateway of the router's own realm.
     Deliver,

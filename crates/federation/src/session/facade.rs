@@ -61,7 +61,6 @@ pub struct SessionsFacade {
 
 /// Options for a [`SessionsFacade`].
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "built with `..Default::default()`")]
 pub struct SessionOptions {
     /// Limits on the lifetime and number of sessions.
     pub limits: SessionLimits,

@@ -81,7 +81,6 @@ pub trait Credentials: Send + Sync + fmt::Debug {
 
 /// Everything that the orchestrator reads and changes.
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "callers set every field")]
 pub struct Ports {
     /// The controller's connection to the source broker, or the reason why there is none. Only a
     /// step that needs the connection fails with that error.

@@ -4,7 +4,6 @@ use mesh_core::topology::EventLimits;
 
 /// Options for [`Store::open`](crate::Store::open).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with `..StoreOptions::default()`")]
 pub struct StoreOptions {
     /// The maximum size of the data in the file, excluding a write-ahead log of about 4 MB. Above
     /// it, the oldest deduplication entries are evicted, once a second. Default: 256 MiB.
@@ -29,7 +28,6 @@ pub enum Durability {
 /// The retention time and capacity of the deduplication entries. Processes that share a file
 /// should use the same limits, because each process applies its limits to all entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with `..DedupLimits::default()`")]
 pub struct DedupLimits {
     /// How long entries are retained. Default: 90 days ([`EventLimits::MAX_AGE`]), so that a
     /// redelivery is recognised for as long as any event stream retains the event.

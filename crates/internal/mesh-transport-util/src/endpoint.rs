@@ -71,7 +71,6 @@ pub struct Endpoint {
 
 /// An authentication method.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum Auth {
     /// No secret. The broker identifies the client by its certificate if there is one. Otherwise
     /// NATS gets no login, and RabbitMQ gets `guest`.

@@ -41,7 +41,6 @@ pub(crate) enum Phase<S> {
 
 /// The progress of `close`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum CloseStage {
     /// `close` has not been called.
     Open,

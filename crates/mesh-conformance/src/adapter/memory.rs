@@ -18,16 +18,13 @@ use crate::adapter::suite::{Harness, Hook, HookError, StartError, TestBroker};
 
 /// A harness that starts a new [`InMemoryExactBroker`] for each case.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::exhaustive_structs, reason = "unit struct that callers construct")]
 pub struct ExactHarness;
 /// A harness that starts a new [`InMemoryFilterBroker`] for each case.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::exhaustive_structs, reason = "unit struct that callers construct")]
 pub struct FilterHarness;
 /// A harness that starts a new [`InMemoryDurableBroker`] for each case. That broker has every
 /// capability, so it can be compared with any adapter.
 #[derive(Debug, Clone, Copy)]
-#[expect(clippy::exhaustive_structs, reason = "unit struct that callers construct")]
 pub struct DurableHarness;
 
 #[async_trait]

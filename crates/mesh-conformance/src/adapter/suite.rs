@@ -109,7 +109,6 @@ pub fn trials(harnesses: Vec<(&'static str, Arc<dyn Harness>)>) -> Vec<Trial> {
 
 /// The result of one case.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "callers match on every outcome")]
 pub enum Outcome {
     /// The guarantee holds.
     Passed,

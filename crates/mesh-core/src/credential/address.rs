@@ -11,7 +11,6 @@ use crate::name::InstanceName;
 /// address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-#[expect(clippy::exhaustive_structs, reason = "an address has no other parts")]
 pub struct ServerAddress {
     /// The host name or IP address.
     pub host: Host,

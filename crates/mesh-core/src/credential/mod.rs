@@ -87,7 +87,6 @@ pub type Successors = BTreeMap<ModuleName, BTreeSet<EventName>>;
 ///
 /// In a credential, this is the optional field `legacy`: `true` or a list of module names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "all or some modules")]
 pub enum LegacyModules {
     /// The listed modules. The default is an empty list.
     Listed(BTreeSet<ModuleName>),

@@ -4,7 +4,6 @@ use super::{Fingerprint, Fingerprints};
 
 /// The server certificates that a credential accepts (protocol §5).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum ServerTrust {
     /// The certificates with these fingerprints, whatever their issuer, names and validity. This
     /// is the field `fingerprint`.

@@ -152,7 +152,6 @@ pub struct ServerUrl {
 
 /// The wire protocol of a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "callers select an adapter for each")]
 pub enum Protocol {
     /// NATS.
     Nats,

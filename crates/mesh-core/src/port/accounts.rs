@@ -77,7 +77,6 @@ pub trait ClientDirectory: Send + Sync + fmt::Debug {
 
 /// The permissions that a cutover has withdrawn from a user. Tool calls are never restricted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers set every field")]
 pub struct Restrictions {
     /// Whether the user is fenced: it may not append to any stream.
     pub deny_append: bool,
@@ -87,7 +86,6 @@ pub struct Restrictions {
 
 /// The number of processes that are connected as one user.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Processes {
     /// Processes that can change brokers while they run.
     pub live: usize,
@@ -98,7 +96,6 @@ pub struct Processes {
 /// The effective settings and the statistics of a queue. Statistics can be 10 s old, so they never
 /// prove that a queue is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct QueueInfo {
     /// Whether it dead-letters at most once, as classic queues and all of LavinMQ's queues do.
     pub classic: bool,
@@ -122,7 +119,6 @@ pub struct QueueInfo {
 
 /// The users and bindings of the mesh's exchanges. Names are untrusted, so escape them for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Inventory {
     /// The broker's product name and version.
     pub broker: String,
@@ -137,7 +133,6 @@ pub struct Inventory {
 
 /// A user that may publish events.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Publisher {
     /// The user's name on the broker.
     pub user: String,
@@ -147,7 +142,6 @@ pub struct Publisher {
 
 /// A binding of a queue or an exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Binding {
     /// The exchange that routes the messages.
     pub source: String,
@@ -159,7 +153,6 @@ pub struct Binding {
 
 /// The client activity of a broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Activity {
     /// The user of each open connection.
     pub connections: Vec<String>,
@@ -171,7 +164,6 @@ pub struct Activity {
 
 /// The messages of a broker, and its links to others. Names are untrusted, so escape them for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Remains {
     /// The number of messages in each queue, by `<virtual host>/<queue>`. It can be 10 s old, and is
     /// `None` if the queue reports no statistics.

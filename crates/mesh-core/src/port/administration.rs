@@ -203,7 +203,6 @@ pub trait Administration: Send + Sync + fmt::Debug {
 /// The servers that store one stream or consumer. Their names are untrusted, so escape them for
 /// display.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct ReplicaGroup {
     /// The stream or consumer.
     pub resource: Resource,
@@ -215,7 +214,6 @@ pub struct ReplicaGroup {
 
 /// How far a consumer has settled its stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct AckFloor {
     /// The consumer: [`Resource::Consumer`], or [`Resource::Other`] if its name is not a valid mesh
     /// consumer name.
@@ -239,7 +237,6 @@ pub struct AckFloor {
 
 /// How [`Administration::assert`] handles drift.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum DriftMode {
     /// Report the drift without changing anything.
     Report,
@@ -249,7 +246,6 @@ pub enum DriftMode {
 
 /// A setting whose value on the broker differs from the topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Drift {
     /// The stream or consumer, such as `EVENTS` or `EVENTS/n1_mail`.
     pub object: String,
@@ -276,10 +272,6 @@ impl Drift {
 
 /// A stream or consumer that exists on the broker.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[expect(
-    clippy::exhaustive_enums,
-    reason = "adapters build it, and `Other` covers all remaining cases"
-)]
 pub enum Resource {
     /// A stream of the mesh.
     Stream(StreamName),
@@ -302,7 +294,6 @@ impl fmt::Display for Resource {
 
 /// Selects a stored message for [`Administration::read`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum Position {
     /// The message with this sequence number.
     Sequence(u64),
@@ -319,7 +310,6 @@ pub enum Position {
 
 /// A message read from a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct StoredMessage {
     /// The sequence number in the stream.
     pub sequence: u64,
@@ -334,7 +324,6 @@ pub struct StoredMessage {
 
 /// The state of a stream, as reported by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct StreamState {
     /// The number of stored messages.
     pub messages: u64,
@@ -359,7 +348,6 @@ pub struct StreamState {
 
 /// The state of a consumer, as reported by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct ConsumerState {
     /// The number of messages that have not been delivered yet.
     pub pending: u64,

@@ -69,7 +69,6 @@ impl Capability {
 
 /// The message size limits of a transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it from the server's limits")]
 pub struct Limits {
     /// The maximum payload size in bytes.
     pub max_payload: usize,

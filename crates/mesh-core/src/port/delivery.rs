@@ -24,7 +24,6 @@ pub struct Delivery {
 
 /// The broker's metadata for a [`Delivery`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct DeliveryInfo {
     /// How often the message has been delivered, starting at 1. It comes from the broker, never
     /// from a header that a publisher can set. If the broker does not count deliveries, this is a
@@ -55,7 +54,6 @@ impl DeliveryInfo {
 
 /// The kinds of acknowledgement that settle a [`Delivery`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "adapters must handle each")]
 pub enum AckKind {
     /// The message was processed.
     Ack,

@@ -14,7 +14,6 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Options for [`Transport::publish`](super::Transport::publish).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct PublishOptions {
     /// Whether to fail with `NoResponders` if the subject has no subscriber. Requires
     /// [`ReceiverCheck`](super::Capability::ReceiverCheck). Default: `false`.
@@ -55,7 +54,6 @@ impl PublishOptions {
 
 /// Options for [`Transport::subscribe`](super::Transport::subscribe).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct SubscribeOptions {
     /// The queue group to join. Requires [`QueueGroups`](super::Capability::QueueGroups). Default:
     /// none.
@@ -74,7 +72,6 @@ impl Default for SubscribeOptions {
 
 /// Options for [`Requests::serve`](super::Requests::serve).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct ServeOptions {
     /// The queue group to join. Default: `serve`.
     pub group: QueueGroup,
@@ -92,7 +89,6 @@ impl Default for ServeOptions {
 
 /// Options for [`Streams::append`](super::Streams::append).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct AppendOptions {
     /// The ID by which the broker detects duplicates, if it supports deduplication. Default: none.
     pub id: Option<PublishId>,
@@ -125,7 +121,6 @@ impl Default for AppendOptions {
 
 /// Options for [`Streams::consume`](super::Streams::consume).
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct ConsumeOptions {
     /// The subjects to bind, where a subscriber declares its own queue (protocol §7). Every message
     /// of the consumer is delivered, whether or not it matches. Default: none.

@@ -31,7 +31,6 @@ impl ConnectionState {
 
 /// The state of a connection that can move from a source broker to a target broker.
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "the connection decorator builds it")]
 pub struct CutoverState {
     /// The state of the connection to the source, or `None` once the cutover has finished.
     pub source: Option<ConnectionState>,
@@ -86,7 +85,6 @@ impl fmt::Debug for ConnectionStates {
 
 /// The outcome of the work that was in flight when a connection was closed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "the three counts cover every outcome")]
 pub struct CloseReport {
     /// The number of queued messages that reached the broker during the close.
     pub flushed: u64,

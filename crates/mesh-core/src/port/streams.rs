@@ -16,7 +16,6 @@ pub type Deliveries = Incoming<Delivery>;
 
 /// The broker's confirmation of an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct AppendAck {
     /// The stream that stores the message.
     pub stream: StreamName,
@@ -29,7 +28,6 @@ pub struct AppendAck {
 
 /// What a subscriber knows about its consumer. On NATS, the values are up to 5 s old.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct SubscriberState {
     /// Whether the consumer is [ordered](crate::topology::ConsumerConfig::ordered).
     pub ordered: bool,
@@ -45,7 +43,6 @@ pub struct SubscriberState {
 
 /// The messages of a consumer, as seen from one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "adapters build it")]
 pub struct Backlog {
     /// Whether each message is settled, or has been yielded by this connection's subscription. It is
     /// `false` if the adapter cannot be sure.

@@ -18,7 +18,6 @@ use crate::fixtures::unwrap_fixture;
 
 /// A consistent mesh and the files that define it.
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "plain data")]
 pub struct GeneratedMesh {
     /// The mesh file.
     pub file: TomlText<MeshFile>,

@@ -10,7 +10,6 @@ use crate::fixtures::unwrap_fixture;
 
 /// A TOML document and its parsed value.
 #[derive(Debug, Clone)]
-#[expect(clippy::exhaustive_structs, reason = "plain data")]
 pub struct TomlText<T> {
     /// The document.
     pub text: String,

@@ -30,7 +30,6 @@ const DUPLICATE_WINDOW: Duration = Duration::from_secs(120);
 
 /// Settings of a bucket. A full bucket rejects new keys and never evicts entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "callers name fields and take the rest from Default")]
 pub struct BucketSettings {
     /// Maximum total size in bytes. Each entry needs about 250 bytes besides its value.
     /// Default: 256 MiB.

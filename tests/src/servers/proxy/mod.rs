@@ -20,7 +20,6 @@ use control::FaultControl;
 
 /// The direction of traffic on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a connection has exactly two directions")]
 pub enum Direction {
     /// From the client to the server.
     ToServer,

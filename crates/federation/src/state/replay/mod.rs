@@ -37,7 +37,6 @@ const UNLISTED_CHECKS: usize = 64;
 
 /// Options for a [`SharedReplayGuard`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "built with struct update syntax")]
 pub struct SharedReplayOptions {
     /// How long a replay entry is kept. Default: 5 min (protocol §8), the same as for the in-memory
     /// [`ReplayGuard`](mesh_core::guard::ReplayGuard).
@@ -51,7 +50,6 @@ pub struct SharedReplayOptions {
 
 /// How to treat a message that cannot be checked against the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "these are all the choices")]
 pub enum OnStoreError {
     /// Reject the message. A caller receives `MX.EDGE.RATE_LIMITED` and can retry later. An
     /// attacker therefore cannot replay a message by causing a store outage.

@@ -56,7 +56,6 @@ pub struct JwtUser {
 
 /// A user that must no longer have access.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::exhaustive_structs, reason = "the caller knows who is revoked")]
 pub struct RevokedUser {
     /// The name in commands.
     pub name: String,

@@ -14,7 +14,6 @@ use sha2::{Digest as _, Sha256};
 
 /// The contents of a mesh file or manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "a plain pair of file name and contents")]
 pub struct Source<'a> {
     /// The file name to use in diagnostics and grant locations.
     pub file: &'a str,
@@ -24,7 +23,6 @@ pub struct Source<'a> {
 
 /// Inputs that are not in the mesh files: enrolment tokens, revoked users and gateways.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with struct update syntax")]
 pub struct ComposeOptions {
     /// The enrolment tokens that are still unused.
     pub enrolments: BTreeSet<TokenId>,
@@ -36,7 +34,6 @@ pub struct ComposeOptions {
 
 /// A realm's gateway on a backbone (protocol §8).
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with a struct literal")]
 pub struct Gateway {
     /// The gateway's name.
     pub name: InstanceName,
@@ -191,7 +188,6 @@ pub struct Grant {
 
 /// The origin of a [`Grant`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "a grant comes from a file or from the protocol")]
 pub enum GrantSource {
     /// A field in a manifest or the mesh file.
     Field(FieldLocation),

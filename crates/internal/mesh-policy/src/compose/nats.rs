@@ -14,7 +14,6 @@ use super::verifier::{Verifier, Verifiers};
 
 /// Deployment-specific overrides for the rendered configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with struct update syntax")]
 pub struct ServerOverrides {
     /// The base directory for relative paths. If unset, they are relative to the server's working
     /// directory.

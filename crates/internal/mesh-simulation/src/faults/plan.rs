@@ -15,7 +15,6 @@ const MAX_DURATION: Duration = Duration::from_hours(876_000);
 
 /// A failure to inject. The [module documentation](super) lists the effect at each injection point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every fault")]
 pub enum Fault {
     /// Loses the message.
     Drop,
@@ -120,7 +119,6 @@ impl fmt::Display for Fault {
 /// An outgoing operation or incoming message that a fault can affect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every point")]
 pub enum InjectionPoint {
     /// `Transport::publish`.
     Publish,

@@ -89,7 +89,6 @@ type ReactFn = dyn Fn(&HandlerInput, &mut Rng) -> HandlerActions + Send + Sync;
 ///
 /// Each rate is between 0 and 1, and their sum must not exceed 1. All fields default to zero.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[expect(clippy::exhaustive_structs, reason = "callers set some fields and default the rest")]
 pub struct HandlerProfile {
     /// The minimum and maximum run time of the handler.
     pub handler_time: (Duration, Duration),

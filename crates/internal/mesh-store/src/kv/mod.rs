@@ -11,7 +11,6 @@ pub(crate) use table::{KvTable, SCHEMA};
 
 /// Options for [`Store::key_value`](crate::Store::key_value).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "constructed with `..BucketOptions::default()`")]
 pub struct BucketOptions {
     /// The maximum number of entries. Default: 1,000,000.
     pub max_entries: u64,

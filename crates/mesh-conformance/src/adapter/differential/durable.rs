@@ -35,7 +35,6 @@ use crate::adapter::context::{
 /// Both wrap around if they are out of range. If there is nothing to select, the operation does
 /// nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every operation")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Operation {
     /// Appends a message, optionally with a publish ID and an expected last sequence. A `restricted`
@@ -85,7 +84,6 @@ pub enum Operation {
 
 /// The subject of a message, which determines its stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every target")]
 pub enum Target {
     /// An event with two consumers.
     Sold,
@@ -117,7 +115,6 @@ impl Target {
 
 /// The last sequence that an append expects on its subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every value")]
 pub enum ExpectedLast {
     /// The sequence of the previous append.
     Current,

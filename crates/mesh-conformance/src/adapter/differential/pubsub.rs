@@ -29,7 +29,6 @@ use crate::adapter::context::{Context, Failure, Fixture};
 /// subjects or tools. Every index wraps around if it is out of range. If there is nothing to
 /// select, the operation does nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every operation")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum CoreOperation {
     /// Subscribes, optionally in one of two queue groups.
@@ -50,7 +49,6 @@ pub enum CoreOperation {
 
 /// The options and content of a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every mode")]
 pub enum PublishMode {
     /// The default options.
     Plain,
@@ -70,7 +68,6 @@ pub enum PublishMode {
 
 /// The behaviour of a responder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::exhaustive_enums, reason = "tests match on every mode")]
 pub enum ResponderMode {
     /// Replies at once.
     Reply,

@@ -91,7 +91,6 @@ pub struct UserPermissions {
 
 /// The routing keys that a user may use on one topic exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::exhaustive_structs, reason = "mirrors a row of RabbitMQ's topic permissions")]
 pub struct TopicPermissions {
     /// The exchange's name.
     pub exchange: &'static str,
