@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
 use clap::ValueEnum;
-use mesh_admin::dir::BusDir;
-use mesh_admin::monitor::Monitor;
+use mesh_server::dir::BusDir;
+use mesh_server::monitor::Monitor;
 use mesh_tests::servers::rabbit::RabbitServer;
 use mesh_tests::servers::{Port, install};
 use serde_json::{Value, json};

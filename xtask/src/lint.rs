@@ -20,6 +20,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("mesh-policy", &["tokio", "rand", "mesh-admin"]),
     // A service and its tests must not compile the secret store (age) or the supervisor (hyper).
     ("mesh-admin", &["async-nats", "lapin", "age", "hyper", "mesh-sdk"]),
+    ("mesh-secrets", &["tokio", "hyper", "mesh-admin"]),
+    ("mesh-server", &["async-nats", "lapin", "mesh-sdk"]),
     ("mesh-service", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "sqlx"]),
     ("mesh-postgres", &["age", "rcgen", "clap", "mesh-policy", "mesh-transport-mem", "rusqlite"]),
     ("mesh-runtime", &["age", "rcgen", "clap", "mesh-testkit"]),

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use mesh_admin::secrets::{CryptoError, Recipient};
 use mesh_control::host::HostDir;
 use mesh_core::time::parse_duration;
 use mesh_deploy::{BrokerKind, Event, MeshFiles, Project, find_mesh_file};
+use mesh_secrets::{CryptoError, Recipient};
 
 use crate::shell::{Failure, Shell, secret_file};
 use crate::view::progress;

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use mesh_admin::dir::FileError;
 use mesh_admin::genesis::GenesisError;
-use mesh_admin::monitor::MonitorError;
-use mesh_admin::secrets::{ReadError, StoreError};
-use mesh_admin::supervisor::StartError;
 use mesh_control::host::HostError;
 use mesh_core::credential::redact_url;
 use mesh_core::port::ErrorKind as Transport;
 pub use mesh_core::text::error_chain;
+use mesh_secrets::{ReadError, StoreError};
+use mesh_server::dir::FileError;
+use mesh_server::monitor::MonitorError;
+use mesh_server::supervisor::StartError;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
 

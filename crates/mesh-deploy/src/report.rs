@@ -2,14 +2,14 @@
 
 /// Streams, consumers and servers.
 pub mod bus {
-    pub use mesh_admin::cluster::{MemberState, MemberStatus};
-    pub use mesh_admin::dir::{Outcome as ReloadOutcome, ReloadReport};
     pub use mesh_admin::genesis::{
         Alarm, AlarmKind, Approval, ConsumerStatus, DeadLetterGroup, DeadLetters, DriftReport,
         DriftStatus, Replication, Report, ResourceKind, Severity, Status, StreamStatus, Unmanaged,
     };
-    pub use mesh_admin::monitor::{Disk, Varz};
-    pub use mesh_admin::supervisor::{ExitStatus, Shutdown};
+    pub use mesh_server::cluster::{MemberState, MemberStatus};
+    pub use mesh_server::dir::{Outcome as ReloadOutcome, ReloadReport};
+    pub use mesh_server::monitor::{Disk, Varz};
+    pub use mesh_server::supervisor::{ExitStatus, Shutdown};
 }
 
 /// Nodes, modules, releases and builds.

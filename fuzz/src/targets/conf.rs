@@ -1,6 +1,6 @@
 //! The nats-server configuration parser and its digest.
 
-use mesh_admin::conf::{Conf, Map, Value};
+use mesh_server::conf::{Conf, Map, Value};
 
 use super::check::assert_printable;
 

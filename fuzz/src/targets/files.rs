@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use mesh_admin::conf::Conf;
 use mesh_core::guard::HashSecret;
 use mesh_core::tool::ToolRef;
 use mesh_federation::service::GatewayConfig;
@@ -11,6 +10,7 @@ use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_policy::compose::{
     ComposeError, ComposeOptions, Composition, ServerOverrides, Source, Verifier,
 };
+use mesh_server::conf::Conf;
 use mesh_simulation::faults::Plan;
 
 use super::check::{assert_printable, assert_round_trip, parsed, texts};

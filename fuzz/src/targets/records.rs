@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use mesh_admin::adoption::Claim;
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::BusDir;
-use mesh_admin::{Version, secrets};
 use mesh_policy::compose::Verifier;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_secrets::digest::Digest;
+use mesh_server::Version;
+use mesh_server::adoption::Claim;
+use mesh_server::dir::BusDir;
 
 use super::check::parsed;
 
@@ -15,7 +15,7 @@ use super::check::parsed;
 pub(super) fn records(input: &[u8]) {
     let Some((selector, rest)) = input.split_first() else { return };
     match (selector % 5, str::from_utf8(rest)) {
-        (0, _) => parsed(secrets::fuzzing::record(rest), rest).unwrap_or(()),
+        (0, _) => parsed(mesh_secrets::fuzzing::record(rest), rest).unwrap_or(()),
         (1, _) => reload_report(rest),
         (2, Ok(text)) => definitions(text),
         (3, Ok(text)) => seat_claim(text),

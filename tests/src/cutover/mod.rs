@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use std::{env, thread};
 
 pub use log::{Backend, Logs, Record, now};
-use mesh_admin::dir::BusDir;
+use mesh_server::dir::BusDir;
 pub use module::run_module;
 use module::{CONFIG_VARIABLE, Config, PING_FILE, Role, TRAFFIC_FILE};
 pub use predecessor::{PREDECESSOR, Predecessor};

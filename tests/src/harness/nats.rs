@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_admin::Version;
 use mesh_admin::maintenance::Maintenance;
 use mesh_conformance::adapter::suite::{Harness, Hook, HookError, StartError, TestBroker};
 use mesh_core::credential::Login;
@@ -19,6 +18,7 @@ use mesh_core::permissions::Permissions;
 use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
 use mesh_core::topology::{StreamName, Topology, api_filter};
 use mesh_manifest::Mesh;
+use mesh_server::Version;
 use mesh_testkit::fixtures::{controller, node};
 use mesh_transport_nats::{Auth, Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;

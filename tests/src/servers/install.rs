@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::{Mutex, OnceLock};
 use std::{env, fs};
 
-use mesh_admin::Version;
+use mesh_server::Version;
 
 use super::ServerError;
 

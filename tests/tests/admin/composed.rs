@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use futures_util::future::join_all;
-use mesh_admin::monitor::{Clients, Monitor};
-use mesh_admin::secrets::{Endpoint, Method, Minted, SecretStore};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::permissions::Permissions;
 use mesh_core::port::ClientDirectory as _;
@@ -16,6 +14,8 @@ use mesh_policy::compose::{
     Verifier, Verifiers as _,
 };
 use mesh_sdk::{Broker, RequestError, ToolCall};
+use mesh_secrets::{Endpoint, Method, Minted, SecretStore};
+use mesh_server::monitor::{Clients, Monitor};
 use mesh_tests::servers::Certificate;
 use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 use mesh_transport_nats::{NatsOptions, connect};

@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::{BusDir, ReloadReport};
 use mesh_admin::genesis::{Genesis, Mode, Report};
-use mesh_admin::monitor::{Monitor, Varz};
-use mesh_admin::supervisor::{
-    Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor,
-};
 use mesh_core::credential::{Credential, Fingerprint};
 use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
 use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
+use mesh_secrets::digest::Digest;
+use mesh_server::dir::{BusDir, ReloadReport};
+use mesh_server::monitor::{Monitor, Varz};
+use mesh_server::supervisor::{
+    Command, LogSink, Program, Settings, Shutdown, StartError, Supervisor,
+};
 use mesh_testkit::fixtures::{consumer, message, permissions, person};
 use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::{Account, Layout, MeshServer, RawNats, User, find_program};

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mesh_admin::genesis::{Genesis, Mode};
-use mesh_admin::monitor::Monitor;
 use mesh_core::event::EventId;
 use mesh_sdk::{Broker, ReceivedEvent, ToolCall};
+use mesh_server::monitor::Monitor;
 use mesh_testkit::fixtures::filter;
 use parking_lot::Mutex;
 use serde_json::Value;

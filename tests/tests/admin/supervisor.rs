@@ -6,13 +6,13 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::time::{Duration, Instant};
 
-use mesh_admin::conf::Conf;
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::{BusDir, Outcome};
-use mesh_admin::supervisor::{Command, ExitStatus, StartError};
 use mesh_core::permissions::{ReplyMode, ResponseBudget};
 use mesh_core::port::Clock as _;
 use mesh_manifest::Bus;
+use mesh_secrets::digest::Digest;
+use mesh_server::conf::Conf;
+use mesh_server::dir::{BusDir, Outcome};
+use mesh_server::supervisor::{Command, ExitStatus, StartError};
 use mesh_tests::servers::nats::{Layout, RawNats};
 
 use crate::fixture::*;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use libtest_mimic::{Failed, Trial};
-use mesh_admin::supervisor::{Command, LogSink, Program, Settings, Supervisor};
+use mesh_server::supervisor::{Command, LogSink, Program, Settings, Supervisor};
 use mesh_tests::schedule::Weight;
 use mesh_tests::servers::nats::{ClusterFiles, find_program};
 use mesh_transport_util::SystemClock;

@@ -8,15 +8,15 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-pub use mesh_admin::digest::Digest;
-use mesh_admin::format::{Format, UnsupportedFormat};
-use mesh_admin::secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::message::{HeaderValue, Message, names};
 use mesh_core::name::{ModuleName, NodeName, ProvisionName, SdkName, TokenId};
 use mesh_core::subject::Subject;
 use mesh_manifest::{Artefact, Run, SdkCapability};
+pub use mesh_secrets::digest::Digest;
+use mesh_secrets::format::{Format, UnsupportedFormat};
+use mesh_secrets::{CryptoError, Identity, Recipient, decrypt, encrypt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -5,9 +5,9 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::{env, fmt, io};
 
-use mesh_admin::secrets::{Overwrite, StoreError, write_private};
 use mesh_core::credential::Secret;
 use mesh_core::text::Printable;
+use mesh_secrets::{Overwrite, StoreError, write_private};
 use serde::{Deserialize, Serialize};
 
 use super::credential::CredentialFiles;

@@ -3,12 +3,12 @@
 use std::io;
 use std::path::{self, Path, PathBuf};
 
-use mesh_admin::secrets::{Identity, decrypt};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
 use mesh_deploy::connect;
 use mesh_sdk::{CredentialProvider, Endpoint};
+use mesh_secrets::{Identity, decrypt};
 use mesh_transport_util::{credential_error, read_credential_file};
 use serde::{Deserialize, Serialize};
 

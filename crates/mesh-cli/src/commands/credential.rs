@@ -4,11 +4,11 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use mesh_admin::secrets::{Overwrite, StoreError, decrypt, write_private};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::NodeName;
 use mesh_core::text::Printable;
 use mesh_deploy::{CredentialInfo, CredentialList, Key, Users};
+use mesh_secrets::{Overwrite, StoreError, decrypt, write_private};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, RecipientArgs, TimeoutArgs};

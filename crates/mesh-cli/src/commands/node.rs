@@ -4,11 +4,11 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_admin::cluster::MemberStatus;
 use mesh_control::messages::NodeKeysError;
 use mesh_core::name::NodeName;
 use mesh_core::time::parse_duration;
 use mesh_deploy::{Activation, Admission, IfEnrolled};
+use mesh_server::cluster::MemberStatus;
 use serde::Serialize;
 
 use crate::args::{HostDirArgs, MeshArgs, TimeoutArgs};

@@ -4,8 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
-use mesh_admin::secrets::{Identity, Overwrite, write_private};
 use mesh_core::name::PersonName;
+use mesh_secrets::{Identity, Overwrite, write_private};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, RecipientArgs, TimeoutArgs};

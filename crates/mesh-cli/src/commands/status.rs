@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::TryFutureExt as _;
-use mesh_admin::cluster::MemberState;
 use mesh_admin::genesis::{Alarm, ConsumerStatus, Replication, Report, Severity, StreamStatus};
-use mesh_admin::monitor::Varz;
 use mesh_admin::standalone;
 use mesh_core::text::Printable;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
 use mesh_deploy::inspection::Query;
 use mesh_deploy::{Member, Server};
+use mesh_server::cluster::MemberState;
+use mesh_server::monitor::Varz;
 use serde::Serialize;
 
 use crate::remote::{Source, SourceArgs};

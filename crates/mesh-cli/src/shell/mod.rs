@@ -122,8 +122,8 @@ impl From<mesh_deploy::Error> for Failure {
     }
 }
 
-impl From<mesh_admin::secrets::StoreError> for Failure {
-    fn from(error: mesh_admin::secrets::StoreError) -> Self {
+impl From<mesh_secrets::StoreError> for Failure {
+    fn from(error: mesh_secrets::StoreError) -> Self {
         mesh_deploy::Error::from(error).into()
     }
 }

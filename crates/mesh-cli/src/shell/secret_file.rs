@@ -8,9 +8,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use mesh_admin::secrets::Identity;
 use mesh_core::credential::InsecureFileMode;
 use mesh_core::text::Printable;
+use mesh_secrets::Identity;
 
 use super::style::{HINT, WARNING};
 use super::{Failure, input};

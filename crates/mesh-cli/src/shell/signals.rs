@@ -1,6 +1,6 @@
 //! Signal handling for long-running commands.
 
-use mesh_admin::supervisor::{Command, Shutdown};
+use mesh_server::supervisor::{Command, Shutdown};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 

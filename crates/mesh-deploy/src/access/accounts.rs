@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mesh_admin::secrets::{
-    Endpoint, Overwrite, Recipient, SecretStore, State, check_writable, prepare_dir, write_private,
-};
 use mesh_core::credential::Secret;
 use mesh_core::name::UserName;
+use mesh_secrets::{
+    Endpoint, Overwrite, Recipient, SecretStore, State, check_writable, prepare_dir, write_private,
+};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use mesh_admin::dir::{BusDir, Outcome};
-use mesh_admin::secrets::{Endpoint, Overwrite, read_credential};
 use mesh_core::credential::Fingerprints;
+use mesh_secrets::{Endpoint, Overwrite, read_credential};
+use mesh_server::dir::{BusDir, Outcome};
 use serde::Serialize;
 
 use super::accounts::Stores;

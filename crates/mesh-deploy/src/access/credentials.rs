@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
-use mesh_admin::secrets::{
-    Recipient, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
-    StoredVerifier, read_credential,
-};
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, PersonName, UserName};
 use mesh_core::time::Timestamp;
 use mesh_cutover::FileJournal;
+use mesh_secrets::{
+    Recipient, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
+    StoredVerifier, read_credential,
+};
 use serde::Serialize;
 
 use super::accounts::{self, Selection, Stores};

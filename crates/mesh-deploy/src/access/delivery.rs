@@ -5,8 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use mesh_admin::secrets::State;
 use mesh_control::controller::{NodeState, NodeStatus};
+use mesh_secrets::State;
 
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};

@@ -1,7 +1,7 @@
 //! Replaces the keys that are not a user's secret, after they have leaked.
 
-use mesh_admin::cluster::Cluster;
 use mesh_control::controller::{Controller, SqliteStore};
+use mesh_server::cluster::Cluster;
 
 use super::accounts::Stores;
 use crate::error::{Error, ErrorKind, Result, error_chain};

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mesh_admin::secrets::{Endpoint, Method, SecretStore, State};
 use mesh_control::controller::{GrantDisposal, NewToken, NodeState};
 use mesh_control::messages::{Digest, Membership, NodeKeys};
 use mesh_core::credential::{EnrolmentToken, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, TokenId, UserName};
+use mesh_secrets::{Endpoint, Method, SecretStore, State};
 
 use super::accounts::{self, Stores};
 use super::credentials::CredentialReport;

@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 
 use futures_util::future::BoxFuture;
 use mesh_admin::genesis::{DriftReport, DriftStatus, Pending};
-use mesh_admin::secrets::{Overwrite, State, write_private};
 use mesh_core::name::ModuleName;
 use mesh_policy::perm::Diff;
+use mesh_secrets::{Overwrite, State, write_private};
 use serde::Serialize;
 
 use self::plan::Plan;

@@ -7,10 +7,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mesh_admin::dir::BusDir;
-use mesh_admin::secrets::prepare_dir;
 use mesh_control::controller::SqliteStore;
 use mesh_manifest::Bus;
+use mesh_secrets::prepare_dir;
+use mesh_server::dir::BusDir;
 
 use crate::access::accounts::Stores;
 use crate::broker::issued;

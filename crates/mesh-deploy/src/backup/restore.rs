@@ -15,13 +15,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mesh_admin::atomic_write;
-use mesh_admin::cluster::term_file;
-use mesh_admin::history::History;
-use mesh_admin::secrets::{StoredVerifier, prepare_dir};
 use mesh_core::credential::Fingerprint;
 use mesh_core::name::UserName;
 use mesh_manifest::Bus;
+use mesh_secrets::atomic_write;
+use mesh_secrets::{StoredVerifier, prepare_dir};
+use mesh_server::cluster::term_file;
+use mesh_server::history::History;
 use serde::Serialize;
 
 use super::{

@@ -1,6 +1,6 @@
 //! How far a change of the accounts has taken effect.
 
-use mesh_admin::cluster::{MemberState, MemberStatus};
+use mesh_server::cluster::{MemberState, MemberStatus};
 use serde::Serialize;
 
 use crate::error::{Error, ErrorKind, Result};

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use mesh_admin::secrets::{SecretStore, StoredVerifier};
 use mesh_core::name::UserName;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
 use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Verifier, Verifiers};
+use mesh_secrets::{SecretStore, StoredVerifier};
 
 use super::context::Context;
 use crate::error::{Error, Result};

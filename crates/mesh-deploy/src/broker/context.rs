@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use mesh_admin::genesis::{FloorFile, Genesis};
-use mesh_admin::secrets::{Endpoint, Method, Record, SecretStore};
 use mesh_core::credential::{BrokerUrl, LegacyModules, ServerTrust};
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
 use mesh_manifest::{BrokerTrust, Bus};
 use mesh_policy::compose::User;
+use mesh_secrets::{Endpoint, Method, Record, SecretStore};
 
 use super::tls;
 use crate::error::Result;

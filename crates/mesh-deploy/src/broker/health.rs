@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mesh_admin::cluster::MemberStatus;
-use mesh_admin::dir::ReloadReport;
 use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind, FloorFile};
-use mesh_admin::monitor::{Disk, Health, Monitor, Varz};
 use mesh_core::port::Connection;
 use mesh_core::time::Timestamp;
+use mesh_server::cluster::MemberStatus;
+use mesh_server::dir::ReloadReport;
+use mesh_server::monitor::{Disk, Health, Monitor, Varz};
 use serde::{Deserialize, Serialize};
 
 use super::context::Context;

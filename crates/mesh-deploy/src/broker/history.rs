@@ -4,7 +4,7 @@
 //! bring back the secrets that another copy has rotated or revoked.
 //!
 //! Each change therefore has an ID. A directory first records the ID in its
-//! [`History`](mesh_admin::history::History), and then gives it to the broker. If the broker shows an
+//! [`History`](mesh_server::history::History), and then gives it to the broker. If the broker shows an
 //! ID that is not in the history, another copy has changed the bus, and the command is refused. The ID
 //! need not be the latest in the history, because a command may have been interrupted, or the owner of
 //! an adopted server may have yet to reload it.

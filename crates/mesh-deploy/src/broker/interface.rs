@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use mesh_admin::genesis;
-use mesh_admin::secrets::{Endpoint, SecretStore, read_credential};
 use mesh_core::name::{NodeName, UserName};
 use mesh_core::port::Connection;
+use mesh_secrets::{Endpoint, SecretStore, read_credential};
 
 use super::activation::Activation;
 use super::context::{Account, Context};

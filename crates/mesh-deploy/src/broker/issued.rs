@@ -4,13 +4,13 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
-use mesh_admin::atomic_write;
-use mesh_admin::secrets::{
-    Endpoint, Overwrite, StoreError, read_credential, remove_stale_files, write_private,
-};
 use mesh_core::credential::{BrokerUrl, Credential, Host, Login, Secret, ServerTrust};
 use mesh_core::identity::Principal;
 use mesh_core::port::Connection;
+use mesh_secrets::atomic_write;
+use mesh_secrets::{
+    Endpoint, Overwrite, StoreError, read_credential, remove_stale_files, write_private,
+};
 
 use super::context::{Account, Context, Role};
 use crate::error::{Error, Result, error_chain};

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mesh_admin::adoption::Claim;
 use mesh_admin::genesis::{self, DriftReport, DriftStatus, Mode, Pending};
 use mesh_core::name::SeatName;
 use mesh_core::port::{Connection, Resource};
 use mesh_core::topology::StreamName;
+use mesh_server::adoption::Claim;
 use mesh_transport_nats::{NatsOptions, NatsSeats};
 
 use super::context::{Context, Role};

@@ -8,10 +8,10 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use mesh_admin::dir::BusDir;
-use mesh_admin::secrets::{Overwrite, certificate_fingerprint, write_private};
 use mesh_core::credential::{Fingerprint, Fingerprints, Secret, ServerTrust};
 use mesh_manifest::Tls;
+use mesh_secrets::{Overwrite, certificate_fingerprint, write_private};
+use mesh_server::dir::BusDir;
 use mesh_transport_nats::Trust;
 use rcgen::{CertificateParams, KeyPair};
 use time::{Duration, OffsetDateTime};

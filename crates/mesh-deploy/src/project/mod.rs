@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mesh_admin::dir::BusDir;
-use mesh_admin::format::Format;
-use mesh_admin::secrets::{Overwrite, prepare_dir, write_private};
 use mesh_core::credential::Secret;
 use mesh_core::port::Clock as _;
 use mesh_core::time::Timestamp;
 use mesh_cutover::{FileJournal, Phase};
 pub use mesh_manifest::BrokerKind;
+use mesh_secrets::format::Format;
+use mesh_secrets::{Overwrite, prepare_dir, write_private};
+use mesh_server::dir::BusDir;
 use mesh_transport_util::SystemClock;
 
 use self::files::{MeshFiles, Sources, find_mesh_file, read_text};

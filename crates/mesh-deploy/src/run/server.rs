@@ -4,13 +4,13 @@ use std::future;
 use std::path::Path;
 use std::time::Duration;
 
-use mesh_admin::cluster::{self, Cluster};
-use mesh_admin::conf::Conf;
-use mesh_admin::dir::{BusDir, Outcome};
 use mesh_admin::maintenance::Maintenance;
-use mesh_admin::secrets::read_credential;
-use mesh_admin::supervisor::{Event, Program, Settings};
 use mesh_core::text::Printable;
+use mesh_secrets::read_credential;
+use mesh_server::cluster::{self, Cluster};
+use mesh_server::conf::Conf;
+use mesh_server::dir::{BusDir, Outcome};
+use mesh_server::supervisor::{Event, Program, Settings};
 use tokio::time::sleep;
 
 use crate::broker::tls;
@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 /// How often a member reads its topology, and tries to start maintenance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the default settings for a [`Supervisor`](mesh_admin::supervisor::Supervisor) in `dir`.
+/// Returns the default settings for a [`Supervisor`](mesh_server::supervisor::Supervisor) in `dir`.
 /// Without `program`, the executable is the one in `MESH_NATS_SERVER`, or else in `PATH`.
 ///
 /// # Errors

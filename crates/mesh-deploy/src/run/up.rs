@@ -11,13 +11,13 @@ use std::time::Duration;
 use std::{fs, future};
 
 use mesh_admin::genesis::ONE_ACCOUNT_WARNING;
-use mesh_admin::supervisor::{Command, LogSink, Shutdown, Supervisor};
 use mesh_control::controller::{NodeState, Status};
 use mesh_control::host::HostDir;
 use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ModuleName, NodeName};
 use mesh_manifest::Isolation;
+use mesh_server::supervisor::{Command, LogSink, Shutdown, Supervisor};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot, watch};

@@ -7,7 +7,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind, Severity};
-use mesh_admin::monitor::Disk;
 use mesh_control::controller::{
     self, ModuleStatus, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus,
 };
@@ -15,6 +14,7 @@ use mesh_control::messages::ModuleState;
 use mesh_core::time::Timestamp;
 use mesh_cutover::Phase;
 use mesh_manifest::Inspect;
+use mesh_server::monitor::Disk;
 use serde::{Deserialize, Serialize};
 
 use self::metrics::TIMEOUT;

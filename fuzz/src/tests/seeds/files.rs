@@ -1,12 +1,12 @@
 //! Seeds for configuration and state files.
 
-use mesh_admin::adoption::Claim;
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::{Outcome, ReloadReport};
 use mesh_core::identity::Instance;
 use mesh_core::time::Timestamp;
 use mesh_policy::compose::rabbit::PasswordHash;
 use mesh_policy::compose::{ComposeOptions, Composition};
+use mesh_secrets::digest::Digest;
+use mesh_server::adoption::Claim;
+use mesh_server::dir::{Outcome, ReloadReport};
 use mesh_testkit::strategies as any;
 use serde_json::json;
 

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use mesh_admin::cluster;
-use mesh_admin::dir::BusDir;
 use mesh_core::credential::Credential;
 use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Source};
+use mesh_server::cluster;
+use mesh_server::dir::BusDir;
 use tempfile::TempDir;
 
 use super::{Cluster, Layout, NatsConfig, ServerPaths, User};

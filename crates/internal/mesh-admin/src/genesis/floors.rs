@@ -232,7 +232,8 @@ impl Floors {
     }
 }
 
-pub(crate) fn event_consumers(topology: &Topology) -> impl Iterator<Item = &ConsumerSpec> {
+/// Returns the consumers of EVENTS.
+pub fn event_consumers(topology: &Topology) -> impl Iterator<Item = &ConsumerSpec> {
     topology.consumers().iter().filter(|spec| spec.reference.stream == StreamName::Events)
 }
 

@@ -28,7 +28,7 @@ pub use drift::{
     Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
 };
 pub use fence::{events_fenced, set_events_fenced};
-pub use floors::{FloorFile, Unsettled, oldest_unsettled};
+pub use floors::{FloorFile, Unsettled, event_consumers, oldest_unsettled};
 pub use history::TrimmedHistory;
 pub use replication::Replication;
 pub use resources::{ConsumerStatus, DeadLetterGroup, DeadLetters, StreamStatus};

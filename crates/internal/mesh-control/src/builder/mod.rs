@@ -10,7 +10,6 @@ use std::time::Duration;
 use std::{fmt, fs, io};
 
 use async_trait::async_trait;
-use mesh_admin::atomic_write;
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{
@@ -19,6 +18,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::{Artefact, DiagnosticKind};
+use mesh_secrets::atomic_write;
 use mesh_transport_util::LogLimit;
 
 use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, SdkCheck, SdkUsage, Signed as _};

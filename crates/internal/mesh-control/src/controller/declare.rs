@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_admin::secrets::{CryptoError, decrypt};
 use mesh_core::credential::Secret;
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::name::ModuleName;
+use mesh_secrets::{CryptoError, decrypt};
 
 use super::plan::{ModulePlan, NodePlan};
 use super::records::{Declared, HostRecord, NodeRecord};

@@ -5,12 +5,12 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use mesh_admin::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ModuleName, TokenId};
 use mesh_core::port::Connection;
 use mesh_manifest::{Inspect, Mesh, Run};
+use mesh_secrets::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::messages::{Digest, UserCredentials, run_digest};

@@ -4,12 +4,12 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use mesh_admin::format::Format;
-use mesh_admin::secrets::{Identity, Overwrite, StoreError, write_private};
 use mesh_core::credential::{Credential, EnrolmentToken, Secret};
 use mesh_core::declaration::DeclarationRevision;
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, TokenId};
+use mesh_secrets::format::Format;
+use mesh_secrets::{Identity, Overwrite, StoreError, write_private};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -5,10 +5,10 @@ use std::io::{self, BufRead as _, BufReader, PipeWriter, Read as _, Write as _};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Secret;
 use mesh_core::port::Clock as _;
 use mesh_core::text::needs_escape;
+use mesh_secrets::read_credential;
 use mesh_transport_util::SystemClock;
 use parking_lot::Mutex;
 

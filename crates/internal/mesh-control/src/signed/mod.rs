@@ -35,8 +35,8 @@ pub(crate) mod key;
 #[cfg(test)]
 mod tests;
 
-use mesh_admin::format::UnsupportedFormat;
 use mesh_core::name::NodeName;
+use mesh_secrets::format::UnsupportedFormat;
 
 pub use declaration::Declaration;
 pub use key::{KeyError, SigningKey, VerifyingKey};

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mesh_admin::secrets::{
-    Overwrite, SecretStore, StoreError, prepare_dir, read_credential, write_private,
-};
 use mesh_core::credential::{BrokerUrl, Credential};
 use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
+use mesh_secrets::{
+    Overwrite, SecretStore, StoreError, prepare_dir, read_credential, write_private,
+};
 
 use crate::{Credentials, StorageError};
 
@@ -112,7 +112,7 @@ impl FileCredentials {
         let path = staged(&self.from, user);
         let original = fs::metadata(file(&self.from, user))?;
         write(&path, credential)?;
-        mesh_admin::atomic_write::copy_access(&original, &path).map_err(|error| {
+        mesh_secrets::atomic_write::copy_access(&original, &path).map_err(|error| {
             format!("cannot give {} the owner of the credential: {error}", path.display()).into()
         })
     }
@@ -143,7 +143,7 @@ impl Credentials for FileCredentials {
         let credential = read_credential(&path)?;
         if credential.phase() != phase {
             let document = credential.with_phase(phase).to_document()?;
-            mesh_admin::atomic_write::rewrite(&path, document.expose().as_bytes())?;
+            mesh_secrets::atomic_write::rewrite(&path, document.expose().as_bytes())?;
         }
         Ok(())
     }

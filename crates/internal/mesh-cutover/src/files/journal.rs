@@ -110,7 +110,7 @@ impl Journal for FileJournal {
 
     async fn save(&self, document: String) -> Result<(), StorageError> {
         self.lock.as_ref().ok_or(JournalError::ReadOnly)?;
-        Ok(mesh_admin::atomic_write::write(&self.path, document.as_bytes(), 0o644)?)
+        Ok(mesh_secrets::atomic_write::write(&self.path, document.as_bytes(), 0o644)?)
     }
 }
 

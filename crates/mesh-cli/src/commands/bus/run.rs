@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use mesh_admin::dir::{BusDir, Outcome, ReloadReport};
-use mesh_admin::supervisor::{Event, Shutdown, StartError, Supervisor};
 use mesh_core::text::Printable;
 use mesh_core::time::parse_duration;
+use mesh_server::dir::{BusDir, Outcome, ReloadReport};
+use mesh_server::supervisor::{Event, Shutdown, StartError, Supervisor};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 use tokio::sync::mpsc;

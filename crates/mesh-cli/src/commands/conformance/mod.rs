@@ -9,7 +9,6 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use mesh_admin::secrets::StoreError;
 use mesh_conformance::sdk::amqp::AmqpWire;
 use mesh_conformance::sdk::nats::NatsWire;
 use mesh_conformance::sdk::test_mesh::{self, BrokerKind, Environment};
@@ -18,6 +17,7 @@ use mesh_conformance::sdk::{DEFAULT_TIMEOUT, Report, RunError, reference};
 use mesh_core::name::NodeName;
 use mesh_core::time::parse_duration;
 use mesh_deploy::{MESH_FILE, Project};
+use mesh_secrets::StoreError;
 use tempfile::TempDir;
 
 use self::rabbitmq::RabbitMqArgs;

@@ -4,8 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use mesh_admin::supervisor::{Command, LogSink, Supervisor};
 use mesh_deploy::server;
+use mesh_server::supervisor::{Command, LogSink, Supervisor};
 use mesh_transport_util::SystemClock;
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::FutureExt as _;
-use mesh_admin::secrets::StoreError;
 use mesh_core::credential::{BrokerUrl, Fingerprint, VirtualHost};
 use mesh_core::port::TransportError;
 use mesh_deploy::error_chain;
+use mesh_secrets::StoreError;
 use mesh_transport_amqp::management::ManagementApi;
 
 use super::{BrokerKind, Environment, TestMesh};

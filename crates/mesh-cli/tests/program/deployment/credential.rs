@@ -3,10 +3,10 @@
 use std::os::unix::fs::symlink;
 use std::time::SystemTime;
 
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::{Outcome, ReloadReport};
-use mesh_admin::secrets::Identity;
 use mesh_core::time::Timestamp;
+use mesh_secrets::Identity;
+use mesh_secrets::digest::Digest;
+use mesh_server::dir::{Outcome, ReloadReport};
 use serde_json::json;
 
 use super::*;

@@ -30,10 +30,10 @@ use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use mesh_admin::dir::BusDir;
-use mesh_admin::secrets::{SecretStore, State};
 use mesh_core::credential::{Credential, Login};
 use mesh_core::port::{Connection, ErrorKind, TransportError};
+use mesh_secrets::{SecretStore, State};
+use mesh_server::dir::BusDir;
 use mesh_tests::schedule::{self, Weight};
 use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::{Certificate, Port};

@@ -1,11 +1,11 @@
 //! Credential changes on a running server.
 
-use mesh_admin::monitor::Monitor;
-use mesh_admin::secrets::Method;
 use mesh_core::credential::EnrolmentToken;
 use mesh_core::message::Message;
 use mesh_core::port::{PublishOptions, SubscribeOptions};
 use mesh_core::time::Timestamp;
+use mesh_secrets::Method;
+use mesh_server::monitor::Monitor;
 use mesh_transport_nats::Endpoint;
 
 use super::*;

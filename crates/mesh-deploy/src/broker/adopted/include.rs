@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use async_trait::async_trait;
-use mesh_admin::adoption::{self, Finding, ManagedAccounts, Revision};
 use mesh_admin::genesis;
-use mesh_admin::history::History;
-use mesh_admin::monitor::Snapshot;
-use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::name::UserName;
 use mesh_manifest::AdoptedServer;
+use mesh_secrets::{Endpoint, SecretStore};
+use mesh_server::adoption::{self, Finding, ManagedAccounts, Revision};
+use mesh_server::history::History;
+use mesh_server::monitor::Snapshot;
 use mesh_transport_nats::NatsProbe;
 
 use super::probe::{self, AdoptedClients, ClientKey};

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_admin::adoption::{self, UserJwt};
 use mesh_admin::genesis;
-use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES};
 use mesh_core::name::UserName;
 use mesh_manifest::AdoptedServer;
 use mesh_policy::compose::jwt::{JwtExport, JwtUser, RevokedUser};
+use mesh_secrets::{Endpoint, SecretStore};
+use mesh_server::adoption::{self, UserJwt};
 
 use super::probe::{self, AdoptedClients, ClientKey};
 use super::{Adopted, Progress, not_checked, restore_file};

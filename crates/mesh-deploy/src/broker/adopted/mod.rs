@@ -18,13 +18,13 @@ mod probe;
 
 use std::time::Duration;
 
-use mesh_admin::adoption::{AccountsFile, ManagedAccounts};
-use mesh_admin::atomic_write;
-use mesh_admin::digest::Digest;
 use mesh_admin::genesis::{self, Alarm, AlarmKind, SkippedCheck};
-use mesh_admin::monitor::Monitor;
-use mesh_admin::secrets::Endpoint;
 use mesh_manifest::AdoptedServer;
+use mesh_secrets::Endpoint;
+use mesh_secrets::atomic_write;
+use mesh_secrets::digest::Digest;
+use mesh_server::adoption::{AccountsFile, ManagedAccounts};
+use mesh_server::monitor::Monitor;
 use tokio::time::{Instant, sleep};
 
 use super::activation::Activation;

@@ -1,7 +1,7 @@
 //! Checks that an adopted server suits the mesh, and that the mesh would harm nobody else there.
 
-use mesh_admin::adoption::{self, Finding, ServerRequirements};
-use mesh_admin::monitor::Snapshot;
+use mesh_server::adoption::{self, Finding, ServerRequirements};
+use mesh_server::monitor::Snapshot;
 use mesh_transport_nats::Greeting;
 use mesh_transport_util::NatsFeature;
 

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use mesh_admin::cluster::MemberStatus;
 use mesh_admin::genesis::{Alarm, AlarmKind};
-use mesh_admin::secrets::read_credential;
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::InstanceName;
@@ -14,6 +12,8 @@ use mesh_core::port::{self, ClientDirectory, Operation, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::topology::Export;
 use mesh_manifest::Isolation;
+use mesh_secrets::read_credential;
+use mesh_server::cluster::MemberStatus;
 use mesh_transport_nats::{Endpoint, Greeting, NatsProbe};
 
 use super::{Adopted, Progress};

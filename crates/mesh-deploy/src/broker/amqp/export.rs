@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use mesh_admin::secrets::{SecretStore, State, StoredVerifier};
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_secrets::{SecretStore, State, StoredVerifier};
 use mesh_transport_amqp::management::Release;
 use serde_json::Value;
 

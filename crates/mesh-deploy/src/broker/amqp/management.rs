@@ -8,8 +8,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use mesh_admin::history::History;
-use mesh_admin::secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
 use mesh_core::credential::Credential;
 use mesh_core::identity::Principal;
 use mesh_core::name::UserName;
@@ -17,6 +15,8 @@ use mesh_core::port::{BrokerAccounts as _, Restrictions, TransportError};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_cutover::{FileJournal, Phase};
 use mesh_policy::compose::rabbit::Definitions;
+use mesh_secrets::{Method, SecretStore, State, StoreError, StoredVerifier};
+use mesh_server::history::History;
 use mesh_transport_amqp::management::ManagementApi;
 use serde_json::json;
 

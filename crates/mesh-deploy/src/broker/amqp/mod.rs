@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 
 use async_trait::async_trait;
 use mesh_admin::genesis;
-use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::name::UserName;
 use mesh_manifest::AmqpBroker;
 use mesh_policy::compose::rabbit::{Definitions, PasswordHash};
+use mesh_secrets::{Endpoint, SecretStore};
 use mesh_transport_amqp::management::Release;
 
 pub(crate) use self::export::Export;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use mesh_admin::secrets::SecretStore;
 use mesh_core::port::Connection;
 use mesh_policy::compose::rabbit::Definitions;
+use mesh_secrets::SecretStore;
 
 use super::export::Export;
 use super::{Amqp, limits, policies, queues};

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use fancy_regex::Regex;
 use mesh_admin::genesis::{Alarm, AlarmKind};
-use mesh_admin::secrets::SecretStore;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ConsumerName, NodeName};
 use mesh_core::port::{BrokerAccounts as _, Connection};
 use mesh_core::topology::{AmqpExchange, ConsumerRef, StreamName};
 use mesh_policy::compose::rabbit::Definitions;
+use mesh_secrets::SecretStore;
 use serde_json::Value;
 
 use super::Amqp;

@@ -1,8 +1,8 @@
 //! Applies the mesh files to the virtual host.
 
-use mesh_admin::secrets::SecretStore;
 use mesh_core::credential::{BrokerUrl, Protocol, ServerAddress};
 use mesh_policy::perm::Diff;
+use mesh_secrets::SecretStore;
 
 use super::export::Export;
 use super::management::{Management, api_error};

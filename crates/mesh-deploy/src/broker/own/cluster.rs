@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use mesh_admin::cluster::{Cluster, MemberState, MemberStatus};
 use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind};
-use mesh_admin::monitor::Monitor;
-use mesh_admin::secrets::{Endpoint, SecretStore};
 use mesh_core::name::UserName;
 use mesh_manifest::{Bus, ClusterMember};
+use mesh_secrets::{Endpoint, SecretStore};
+use mesh_server::cluster::{Cluster, MemberState, MemberStatus};
+use mesh_server::monitor::Monitor;
 use tokio::time::sleep;
 
 use super::RELOAD_GRACE;

@@ -9,16 +9,16 @@ use std::fmt;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mesh_admin::adoption::{ManagedAccounts, check_idle};
-use mesh_admin::cluster::Cluster;
-use mesh_admin::digest::Digest;
 use mesh_admin::genesis::{Alarm, AlarmKind};
-use mesh_admin::monitor::{Clients, Monitor, Varz};
-use mesh_admin::secrets::{self, Overwrite, SecretStore, read_credential};
 use mesh_core::credential::{Fingerprint, ServerAddress};
 use mesh_core::name::UserName;
 use mesh_core::port;
 use mesh_manifest::{Bus, Isolation};
+use mesh_secrets::digest::Digest;
+use mesh_secrets::{Overwrite, SecretStore, read_credential};
+use mesh_server::adoption::{ManagedAccounts, check_idle};
+use mesh_server::cluster::Cluster;
+use mesh_server::monitor::{Clients, Monitor, Varz};
 use mesh_transport_nats::{Endpoint, NatsProbe, Tls, Trust};
 use tokio::time::timeout;
 
@@ -39,7 +39,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 const RELOAD_GRACE: Duration = Duration::from_secs(2);
 
 /// Returns the address of the server, or of the cluster's members, and the certificates' pins.
-fn endpoint(context: &Context) -> Result<secrets::Endpoint> {
+fn endpoint(context: &Context) -> Result<mesh_secrets::Endpoint> {
     let bus = context.bus();
     let address = advertised_address(bus).or_else(|| local_address(bus.listen));
     let url = address.and_then(|address| format!("tls://{address}").parse().ok());
@@ -48,7 +48,7 @@ fn endpoint(context: &Context) -> Result<secrets::Endpoint> {
     })?;
     let pins = tls::pins(&context.project.bus_dir(), &bus.tls)?;
     let servers = member_addresses(bus).collect();
-    Ok(secrets::Endpoint { servers, ..context.endpoint(url, pins.into()) })
+    Ok(mesh_secrets::Endpoint { servers, ..context.endpoint(url, pins.into()) })
 }
 
 fn advertised_address(bus: &Bus) -> Option<ServerAddress> {

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 
 use async_trait::async_trait;
-use mesh_admin::digest::Digest;
-use mesh_admin::dir::{BusDir, FileError, Outcome, ReloadReport, ReloadStatus};
 use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind};
-use mesh_admin::monitor::{Disk, Monitor, Varz};
-use mesh_admin::secrets::{Endpoint, SecretStore};
-use mesh_admin::supervisor::StartError;
 use mesh_core::name::UserName;
+use mesh_secrets::digest::Digest;
+use mesh_secrets::{Endpoint, SecretStore};
+use mesh_server::dir::{BusDir, FileError, Outcome, ReloadReport, ReloadStatus};
+use mesh_server::monitor::{Disk, Monitor, Varz};
+use mesh_server::supervisor::StartError;
 use tokio::task::spawn_blocking;
 
 use super::{RELOAD_GRACE, Unsupervised};

@@ -5,10 +5,10 @@ pub(crate) mod transition;
 
 use std::collections::BTreeMap;
 
-use mesh_admin::secrets::Identity;
 use mesh_control::controller::{Release, Releases};
 use mesh_core::name::ModuleName;
 use mesh_manifest::{MeshFile, ModuleManifest};
+use mesh_secrets::Identity;
 
 use self::secrets::{Reference, credential_dirs};
 use crate::change::Change;
@@ -181,7 +181,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let project = Project::open(dir.path().join("mesh.toml")).unwrap();
         project.create_state_dir().unwrap();
-        mesh_admin::secrets::prepare_dir(&project.state_dir().join("secrets")).unwrap();
+        mesh_secrets::prepare_dir(&project.state_dir().join("secrets")).unwrap();
         let apply = |path: &Path| {
             let mut files = files(
                 &format!("run = {{ command = ['1'], env.KEY.file = '{}' }}", path.display()),

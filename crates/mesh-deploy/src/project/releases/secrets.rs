@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::{env, fmt, fs, io};
 
-use mesh_admin::secrets::{Identity, decrypt, encrypt};
 use mesh_control::controller::Release;
 use mesh_core::credential::Secret;
 use mesh_core::name::ModuleName;
 use mesh_manifest::{MeshFile, SecretSource};
+use mesh_secrets::{Identity, decrypt, encrypt};
 use serde::{Deserialize, Serialize};
 
 use crate::change::Change;

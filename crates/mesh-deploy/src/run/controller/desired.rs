@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use async_trait::async_trait;
-use mesh_admin::secrets::State;
 use mesh_control::controller::{self, Desired, PortError, Routing};
 use mesh_control::messages::UserCredentials;
 use mesh_core::credential::{Credential, MAX_DOCUMENT_BYTES, Secret};
@@ -16,6 +15,7 @@ use mesh_core::identity::Principal;
 use mesh_core::name::TokenId;
 use mesh_cutover::Phase;
 use mesh_manifest::{Inspect, Mesh};
+use mesh_secrets::State;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -191,7 +191,7 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_admin::secrets::prepare_dir;
+    use mesh_secrets::prepare_dir;
     use serde_json::json;
 
     use super::*;
@@ -228,8 +228,7 @@ mod tests {
         assert!(Arc::ptr_eq(&before, &desired()));
 
         let mut store =
-            mesh_admin::secrets::SecretStore::open(project.store_dir(BrokerKind::Nats), "")
-                .unwrap();
+            mesh_secrets::SecretStore::open(project.store_dir(BrokerKind::Nats), "").unwrap();
         let time = mesh_core::time::Timestamp::from_millis(0);
         store.force_revoke(&"host.n1".parse().unwrap(), time).unwrap();
         assert!(desired().credentials.is_empty());

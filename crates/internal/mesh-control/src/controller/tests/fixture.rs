@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use async_trait::async_trait;
-use mesh_admin::secrets::Identity;
 use mesh_core::credential::Secret;
 use mesh_core::identity::Principal;
 use mesh_core::name::TokenId;
@@ -14,6 +13,7 @@ use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
 use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner};
+use mesh_secrets::Identity;
 use mesh_testkit::fixtures;
 use mesh_transport_mem::InMemoryMesh;
 

@@ -192,7 +192,7 @@ async fn grants_follow_requirements_and_nodes() {
 
     // A replacement gets the same grant, sealed to its own key.
     f.controller.remove_node(node("n1"), GrantDisposal::Keep).await.unwrap();
-    f.identity = mesh_admin::secrets::Identity::generate();
+    f.identity = mesh_secrets::Identity::generate();
     f.controller.add_node(node("n1"), f.keys(&f.key)).await.unwrap();
     f.run(5).await;
     assert!(f.web().unwrap().grants["sql"].open(&f.identity).unwrap().expose().contains("s3cr3t"));

@@ -3,13 +3,13 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use mesh_admin::cluster::{self, Cluster};
 use mesh_control::host::{Host, HostDir};
 use mesh_control::process::ProcessRuntime;
 use mesh_core::cutover::UserPhase;
 use mesh_core::message::Message;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_cutover::{FileJournal, Phase};
+use mesh_server::cluster::{self, Cluster};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
 use mesh_transport_util::SystemClock;
 

@@ -30,10 +30,10 @@ use tokio_rustls::server::TlsStream;
 use super::certificates;
 use super::files::MemberFile;
 use super::term::{self, Stamp, Term};
-use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, ReloadReport};
 use crate::http::{BoxError, MAX_BODY_BYTES};
 use crate::monitor::Monitor;
+use mesh_secrets::digest::Digest;
 
 const MAX_HANDSHAKES: usize = 128;
 const MAX_CONNECTIONS: usize = 32;

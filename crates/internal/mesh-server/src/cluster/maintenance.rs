@@ -1,7 +1,7 @@
 //! What a member needs to run [maintenance](crate::maintenance) without the controller's machine.
 //!
 //! Each member receives the controller's credential, and the part of the topology that maintenance
-//! reads. A member keeps no [floor file](crate::genesis::FloorFile), because it would not learn that
+//! reads. A member keeps no [floor file](mesh_admin::genesis::FloorFile), because it would not learn that
 //! a consumer was retired. It keeps all events of a declared consumer that is missing instead.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::files::MemberFile;
 use super::{Cluster, write_json};
 use crate::dir::{BusDir, FileError, read_json};
-use crate::genesis::floors::event_consumers;
+use mesh_admin::genesis::event_consumers;
 
 /// The content of `topology.json`.
 #[derive(PartialEq, Serialize, Deserialize)]

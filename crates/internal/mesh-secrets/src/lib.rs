@@ -1,4 +1,4 @@
-//! Generation, storage and delivery of user secrets (protocol §4, §5).
+#![doc = include_str!("../README.md")]
 //!
 //! A [`SecretStore`] is a directory with one file per user. Each file holds the user's *verifier*:
 //! the password hash that a broker checks a login against. The secret itself is
@@ -7,7 +7,7 @@
 //! a crash-safe order.
 //!
 //! ```
-//! use mesh_admin::secrets::{Endpoint, Identity, Method, SecretStore, decrypt};
+//! use mesh_secrets::{Endpoint, Identity, Method, SecretStore, decrypt};
 //! use mesh_core::credential::{Credential, Fingerprint};
 //! use mesh_core::identity::Principal;
 //! use mesh_core::time::Timestamp;
@@ -38,9 +38,16 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+// Every crate that operates a mesh depends on this one, so their build stops here.
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+compile_error!("the `mesh` command and `mesh-deploy` need Linux or macOS; on Windows, use WSL");
+
+pub mod atomic_write;
+pub mod digest;
 mod encryption;
 mod error;
 mod files;
+pub mod format;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

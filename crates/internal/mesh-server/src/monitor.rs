@@ -18,8 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-use crate::digest::Digest;
 use crate::http::{BoxError, HttpsClient, exchange};
+use mesh_secrets::digest::Digest;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECTIONS_PER_PAGE: usize = 4096;

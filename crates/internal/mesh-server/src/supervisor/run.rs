@@ -22,12 +22,12 @@ use super::process::{ExitStatus, Reaper};
 use super::server::{LogSink, Program, ReloadError, Server};
 use crate::cluster::{AdminListener, read_member};
 use crate::conf::{Conf, block};
-use crate::digest::Digest;
 use crate::dir::{
     BusDir, FileError, Outcome, ReloadReport, SERVER_LOCK, STREAMS_LOCK, SUPERVISOR_LOCK,
     certificate, create_dir, read_file, try_lock, write_private,
 };
 use crate::monitor::Monitor;
+use mesh_secrets::digest::Digest;
 
 /// How long a changed file must stay the same before it is used, in case it is written in place.
 const SETTLE_TIME: Duration = Duration::from_millis(100);

@@ -1,5 +1,4 @@
 //! Atomic, durable file replacement.
-#![cfg_attr(not(all(feature = "secrets", feature = "supervisor")), allow(dead_code))]
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
@@ -99,12 +98,14 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent_dir(path))?.sync_all()
 }
 
-pub(crate) fn parent_dir(path: &Path) -> &Path {
+/// Returns the directory of `path`, which is `.` for a bare file name.
+#[must_use]
+pub fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Checks that this user can create files in `dir`.
-pub(crate) fn check_writable(dir: &Path) -> io::Result<()> {
+pub fn check_writable(dir: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(dir.join("."), Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
@@ -120,7 +121,7 @@ pub(crate) fn temp_file_target(name: &str) -> Option<&str> {
 ///
 /// Other programs may use the same naming scheme, so a temporary file is removed only if `is_ours`
 /// accepts the name of the file that it was meant to replace.
-pub(crate) fn remove_stale(dir: &Path, is_ours: impl Fn(&str) -> bool) {
+pub fn remove_stale(dir: &Path, is_ours: impl Fn(&str) -> bool) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_str().and_then(temp_file_target).is_some_and(&is_ours)
             && let Some(_lock) = lock_if_stale(&entry.path(), rustix::process::geteuid().as_raw())
@@ -140,14 +141,16 @@ fn lock_if_stale(path: &Path, uid: u32) -> Option<File> {
 }
 
 /// Whether [`open`] follows a symbolic link in the last path component.
-#[derive(Clone, Copy)]
-pub(crate) enum Symlinks {
+#[derive(Debug, Clone, Copy)]
+pub enum Symlinks {
+    /// Open the file that the link names.
     Follow,
+    /// Fail.
     Reject,
 }
 
 /// Opens a file without blocking on a FIFO.
-pub(crate) fn open(path: &Path, options: &mut OpenOptions, symlinks: Symlinks) -> io::Result<File> {
+pub fn open(path: &Path, options: &mut OpenOptions, symlinks: Symlinks) -> io::Result<File> {
     let flags = match symlinks {
         Symlinks::Follow => OFlags::NONBLOCK,
         Symlinks::Reject => OFlags::NONBLOCK | OFlags::NOFOLLOW,

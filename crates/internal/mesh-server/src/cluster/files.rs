@@ -12,8 +12,8 @@ use mesh_policy::compose::ROUTE_DENY;
 use super::certificates::{MEMBER, MEMBER_KEY, ROOT};
 use super::term::{self, Stamp, Term};
 use super::{Cluster, UPDATE_LOCK, read_member};
-use crate::digest::Digest;
 use crate::dir::{BusDir, FileError, read_file, read_required, try_lock, write_private};
+use mesh_secrets::digest::Digest;
 
 /// Each attempt waits about 50 ms for the lock.
 const UPDATE_ATTEMPTS: usize = 40;

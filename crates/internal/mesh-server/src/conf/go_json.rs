@@ -6,7 +6,7 @@
 use std::io::{self, Write};
 
 use super::{Map, Value};
-use crate::digest::Digest;
+use mesh_secrets::digest::Digest;
 
 pub(super) fn digest(root: &Map) -> Digest {
     let mut json = Vec::new();

@@ -17,14 +17,14 @@ use std::fmt;
 
 pub use error::ConfError;
 
-use crate::digest::Digest;
+use mesh_secrets::digest::Digest;
 
 /// A parsed configuration file.
 ///
 /// ```
-/// use mesh_admin::conf::{Conf, Value};
+/// use mesh_server::conf::{Conf, Value};
 ///
-/// # fn main() -> Result<(), mesh_admin::conf::ConfError> {
+/// # fn main() -> Result<(), mesh_server::conf::ConfError> {
 /// let conf = Conf::parse("# a comment\nlisten: \"127.0.0.1:4222\", max_payload: 1MB\n")?;
 /// let limit = conf.root().get("max_payload").map(|node| (node.line, &node.value));
 /// assert!(matches!(limit, Some((2, Value::Integer(1_048_576)))));

@@ -5,8 +5,8 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::PathBuf;
 
-use crate::atomic_write::parent_dir;
 use crate::dir::{FileError, read_file};
+use mesh_secrets::atomic_write::parent_dir;
 
 /// A file with one ID on each line, oldest first.
 ///

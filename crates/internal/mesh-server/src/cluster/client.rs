@@ -9,8 +9,8 @@ use tokio::time::timeout;
 use super::admin::{AdminStatus, CONNECTION_TIMEOUT};
 use super::files::MemberFile;
 use super::term::{self, Term};
-use crate::digest::Digest;
 use crate::http::{BoxError, HttpsClient};
+use mesh_secrets::digest::Digest;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 

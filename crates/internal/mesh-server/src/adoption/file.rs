@@ -9,9 +9,9 @@ use mesh_manifest::ServerLimits;
 use mesh_policy::compose::{ROUTE_DENY, max_control_line};
 use sha2::{Digest as _, Sha256};
 
-use crate::atomic_write;
 use crate::conf::Conf;
 use crate::dir::{FileError, read_file, write_config};
+use mesh_secrets::atomic_write;
 
 const GENERATION: &str = "# Generation: ";
 const PARENT: &str = "# Follows: ";

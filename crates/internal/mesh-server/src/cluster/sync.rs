@@ -16,9 +16,9 @@ use super::Cluster;
 use super::admin::AdminStatus;
 use super::files::MemberFile;
 use super::term::{self, Term};
-use crate::digest::Digest;
 use crate::dir::{FileError, Outcome, ReloadReport};
 use crate::http::BoxError;
+use mesh_secrets::digest::Digest;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long one member's reload may delay the next member's.

@@ -17,9 +17,9 @@ use tokio::time::{sleep, timeout};
 use super::memory;
 use super::process::{ExitStatus, Process, Reaper};
 use crate::Version;
-use crate::digest::Digest;
 use crate::dir::BusDir;
 use crate::monitor::{Health, Monitor, Varz};
+use mesh_secrets::digest::Digest;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);

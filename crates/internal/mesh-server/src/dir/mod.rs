@@ -19,10 +19,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::remove_users::remove_users;
-use crate::atomic_write::{self, Symlinks};
 use crate::conf::Conf;
-use crate::digest::Digest;
 use crate::monitor::Monitor;
+use mesh_secrets::atomic_write::{self, Symlinks};
+use mesh_secrets::digest::Digest;
 
 /// The size limit for files in the directory. For comparison, the configuration of a mesh with
 /// 10,000 modules takes about 10 MB.
