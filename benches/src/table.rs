@@ -12,7 +12,6 @@ use std::time::Duration;
 use std::{env, fs};
 
 use mesh_core::credential::Credential;
-use mesh_core::port::DriftMode;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_tests::amqp::{account, credential, definitions_for, password};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
@@ -338,7 +337,7 @@ async fn start_nats(job: &mut Job, fsync: bool) -> Result<(NatsServer, Option<Pr
     job.write_credentials(&certificate, |_| format!("tls://open:open@{address}"))?;
     let controller = mesh_sdk::connect(job.dir.join("controller.json")).await?;
     let topology = pair()?.topology()?.with_event_batches(fsync);
-    controller.administration()?.assert(&topology, DriftMode::Reconcile).await?;
+    mesh_tests::topology::converge(&**controller.administration()?, &topology).await?;
     Ok((server, proxy))
 }
 

@@ -16,6 +16,7 @@ pub mod schedule;
 pub mod servers;
 pub mod skewed_clock;
 pub mod split;
+pub mod topology;
 pub mod wait;
 
 /// Returns `full` under `cargo xtask test --full` and `default` otherwise.

@@ -2,6 +2,7 @@
 
 use mesh_admin::genesis::{self, DriftReport, DriftStatus};
 use mesh_core::name::ModuleName;
+use mesh_core::port::Setting;
 use mesh_core::topology::ConsumerRef;
 use mesh_manifest::BrokerKind;
 use serde::{Serialize, Serializer};
@@ -156,7 +157,7 @@ pub(crate) fn setting(drift: &DriftReport) -> genesis::Approval {
 
 /// Returns whether a pattern that was removed from `consumes` has unacknowledged events.
 fn drops_backlog(drift: &DriftReport) -> bool {
-    drift.field == "filters" && drift.status == DriftStatus::NeedsApproval
+    drift.field == Setting::Filters.as_str() && drift.status == DriftStatus::NeedsApproval
 }
 
 fn as_text<S: Serializer>(consumer: &ConsumerRef, serializer: S) -> Result<S::Ok, S::Error> {

@@ -4,7 +4,7 @@
 pub mod bus {
     pub use mesh_admin::genesis::{
         Alarm, AlarmKind, Approval, ConsumerStatus, DeadLetterGroup, DeadLetters, DriftReport,
-        DriftStatus, Replication, Report, ResourceKind, Severity, Status, StreamStatus, Unmanaged,
+        DriftStatus, Replication, Report, Severity, Status, StreamStatus, Unmanaged,
     };
     pub use mesh_server::cluster::{MemberState, MemberStatus};
     pub use mesh_server::dir::{Outcome as ReloadOutcome, ReloadReport};

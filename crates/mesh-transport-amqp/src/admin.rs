@@ -9,8 +9,8 @@ use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, ConsumerState, Drift, DriftMode, ErrorKind, Operation, Position, Resource,
-    StoredMessage, StreamState, TransportError,
+    Administration, ConsumerState, Drift, ErrorKind, Operation, Resource, Setting, StreamState,
+    TransportError,
 };
 use mesh_core::topology::{
     AmqpArgument, AmqpExchange, AmqpQueue, ConsumerRef, ConsumerSpec, DurableQueue,
@@ -34,6 +34,7 @@ const INSPECT: Operation = Operation::Inspect;
 
 /// The field of a mismatch on LavinMQ, which does not say what differs.
 const UNSPECIFIED: &str = "arguments";
+const UNKNOWN: &str = "another argument";
 
 /// Queue arguments that come from the stream's configuration rather than the consumer's.
 const STREAM_ARGUMENTS: [&str; 4] =
@@ -65,6 +66,13 @@ const OTHER_ARGUMENTS: [&str; 20] = [
 
 type Arguments = BTreeMap<&'static str, AMQPValue>;
 
+/// What to do about a queue or exchange that does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Missing {
+    Create,
+    Skip,
+}
+
 #[derive(Debug)]
 pub(crate) struct Admin(pub(crate) Arc<Handle>);
 
@@ -73,13 +81,13 @@ impl Admin {
         self.0.client.session(operation, deadline(TIMEOUT)).await
     }
 
-    /// Compares the broker with `topology`, and declares missing resources if `create` is set.
-    /// Existing queues and exchanges cannot be changed.
-    async fn compare(
+    /// Compares the broker with `topology`. Existing queues and exchanges cannot be changed.
+    async fn declare(
         &self,
         topology: &Topology,
-        create: bool,
+        missing: Missing,
     ) -> Result<Vec<Drift>, TransportError> {
+        let create = missing == Missing::Create;
         let session = self.session(ASSERT).await?;
         let queues = topology.amqp_queues().map_err(|error| invalid_topology(&error))?;
         let mut drift = Vec::new();
@@ -106,7 +114,9 @@ impl Admin {
             }
             for found in assert_queue(&session, durable).await? {
                 // The queues of one stream report the same stream-level drift.
-                if !drift.contains(&found) && found.field != AmqpArgument::CONSUMER_TIMEOUT {
+                if !drift.contains(&found)
+                    && found.setting != Setting::Declared(AmqpArgument::CONSUMER_TIMEOUT)
+                {
                     drift.push(found);
                 }
             }
@@ -152,13 +162,11 @@ impl Admin {
 
 impl Administration for Admin {
     delegate! {
-        fn assert<'a, 'b>(self: &'a Admin, topology: &'b Topology, mode: DriftMode)
+        fn assert<'a, 'b>(self: &'a Admin, topology: &'b Topology)
             -> Result<Vec<Drift>, TransportError>;
-        fn reconcile<'a, 'b, 'c>(self: &'a Admin, topology: &'b Topology, drift: &'c [Drift])
+        fn compare<'a, 'b>(self: &'a Admin, topology: &'b Topology)
             -> Result<Vec<Drift>, TransportError>;
         fn list<'a>(self: &'a Admin) -> Result<Vec<Resource>, TransportError>;
-        fn read<'a>(self: &'a Admin, stream: StreamName, position: Position)
-            -> Result<Option<StoredMessage>, TransportError>;
         fn inspect<'a>(self: &'a Admin, stream: StreamName)
             -> Result<Option<StreamState>, TransportError>;
         fn inspect_consumer<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
@@ -172,20 +180,12 @@ impl Administration for Admin {
 }
 
 impl Admin {
-    async fn assert(
-        &self,
-        topology: &Topology,
-        _: DriftMode,
-    ) -> Result<Vec<Drift>, TransportError> {
-        self.compare(topology, true).await
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.declare(topology, Missing::Create).await
     }
 
-    async fn reconcile(
-        &self,
-        topology: &Topology,
-        _: &[Drift],
-    ) -> Result<Vec<Drift>, TransportError> {
-        self.compare(topology, false).await
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.declare(topology, Missing::Skip).await
     }
 
     async fn list(&self) -> Result<Vec<Resource>, TransportError> {
@@ -213,15 +213,6 @@ impl Admin {
             });
         }
         Ok(resources)
-    }
-
-    async fn read(
-        &self,
-        stream: StreamName,
-        _: Position,
-    ) -> Result<Option<StoredMessage>, TransportError> {
-        let detail = "RabbitMQ does not support sequence numbers";
-        Err(self.unsupported(Operation::Read, detail).with_subject(stream.as_str()))
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -433,17 +424,17 @@ async fn assert_exchange(
     };
     let mismatch =
         Mismatch::from_error(&error).ok_or_else(|| error.with_subject(exchange.as_str()))?;
-    let object = match exchange {
-        AmqpExchange::Events => StreamName::Events.as_str(),
-        AmqpExchange::EventsDead => StreamName::EventsDead.as_str(),
-        other => other.as_str(),
+    let resource = match exchange {
+        AmqpExchange::Events => Resource::Stream(StreamName::Events),
+        AmqpExchange::EventsDead => Resource::Stream(StreamName::EventsDead),
+        other => Resource::Other(other.as_str().to_owned()),
     };
     let expected = match mismatch.field {
         "type" => "topic",
         UNSPECIFIED => "a durable topic exchange",
         _ => "true",
     };
-    Ok(Some(mismatch.to_drift(object.to_owned(), expected.to_owned())))
+    Ok(Some(mismatch.to_drift(resource, expected.to_owned())))
 }
 
 /// Declares a queue and reports the arguments in which an existing queue differs.
@@ -468,16 +459,16 @@ async fn assert_queue(
             return Ok(drift);
         };
         let field = mismatch.field;
-        if drift.iter().any(|known| known.field == field) {
+        if drift.iter().any(|known| known.setting.as_str() == field) {
             return Ok(drift);
         }
         // A legacy queue has no arguments, so none of its drift concerns the stream.
-        let object = match STREAM_ARGUMENTS.contains(&field) && !queue.arguments.is_empty() {
-            true => queue.consumer.stream.to_string(),
-            false => queue.consumer.to_string(),
+        let resource = match STREAM_ARGUMENTS.contains(&field) && !queue.arguments.is_empty() {
+            true => Resource::Stream(queue.consumer.stream),
+            false => Resource::Consumer(queue.consumer.clone()),
         };
         let expected = arguments.remove(field);
-        drift.push(mismatch.to_drift(object, display(expected.as_ref())));
+        drift.push(mismatch.to_drift(resource, display(expected.as_ref())));
         // Properties such as `durable` are not arguments, so the search ends there.
         if !field.starts_with("x-") {
             return Ok(drift);
@@ -498,7 +489,8 @@ async fn assert_lavinmq_queue(
             break;
         }
     }
-    Ok(mismatch.map(|it| it.to_drift(queue.consumer.to_string(), "those of the mesh".to_owned())))
+    let resource = Resource::Consumer(queue.consumer.clone());
+    Ok(mismatch.map(|it| it.to_drift(resource, "those of the mesh".to_owned())))
 }
 
 /// Returns the accepted forms of a queue, starting with that of a new one. LavinMQ compares arguments
@@ -549,7 +541,7 @@ fn to_amqp(argument: &AmqpArgument) -> AMQPValue {
 
 fn display(value: Option<&AMQPValue>) -> String {
     match value {
-        None => "none".to_owned(),
+        None => Drift::UNSET.to_owned(),
         Some(AMQPValue::LongString(text)) => text.to_string(),
         Some(AMQPValue::Boolean(value)) => value.to_string(),
         Some(AMQPValue::LongLongInt(value)) => value.to_string(),
@@ -585,7 +577,7 @@ impl Mismatch {
         }
         let (name, rest) = text.split_once("inequivalent arg '")?.1.split_once('\'')?;
         let mut known = STREAM_ARGUMENTS.into_iter().chain(OTHER_ARGUMENTS);
-        let field = known.find(|known| *known == name).unwrap_or("another argument");
+        let field = known.find(|known| *known == name).unwrap_or(UNKNOWN);
         let (_, current) = rest.rsplit_once("but current is ")?;
         if current.starts_with("none") {
             return Some(Self { field, current: None, value_type: None });
@@ -613,9 +605,15 @@ impl Mismatch {
         }
     }
 
-    fn to_drift(&self, object: String, expected: String) -> Drift {
-        let found = self.current.clone().unwrap_or_else(|| "none".to_owned());
-        Drift { object, field: self.field, expected, found, reconciled: false }
+    fn to_drift(&self, resource: Resource, expected: String) -> Drift {
+        let setting = match self.field {
+            "type" => Setting::ExchangeType,
+            AmqpArgument::DEAD_LETTER_EXCHANGE => Setting::DeadLetterExchange,
+            UNKNOWN => Setting::Other(UNKNOWN),
+            field => Setting::Declared(field),
+        };
+        let found = self.current.clone().unwrap_or_else(|| Drift::UNSET.to_owned());
+        Drift { resource, setting, expected, found, reconciled: false }
     }
 }
 

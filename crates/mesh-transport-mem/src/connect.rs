@@ -1,4 +1,4 @@
-//! The implementations of `Transport`, `Requests`, `Streams` and `Administration`.
+//! The implementations of `Transport`, `Requests`, `Streams` and the administration ports.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -18,10 +18,10 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AckFloor, Administration, AppendAck, AppendOptions, Backlog, Call, Calls, Capabilities,
     Capability, CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions,
-    ConsumerState, Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position,
+    ConsumerState, Deliveries, Drift, ErrorKind, Incoming, LogAdministration, Operation, Position,
     PublishOptions, QueueGroup, ReceiveError, RefusalReason, Replier, Requests, Resource,
-    ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions, SubscriberState,
-    Subscription, Transport, TransportError,
+    ServeOptions, StoredMessage, StreamSettings, StreamState, Streams, SubscribeOptions,
+    SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, Inbox, ReplyAddress, StreamName, Topology};
@@ -52,7 +52,7 @@ pub(crate) fn connection(client: Arc<Client>) -> Connection {
     if broker.capabilities.has(Capability::DurableConsumers) {
         connection = connection.with_streams(ports.clone());
         if is_controller {
-            connection = connection.with_administration(ports);
+            connection = connection.with_log(ports);
         }
     }
     connection
@@ -414,12 +414,12 @@ impl Streams for Ports {
 
 #[async_trait]
 impl Administration for Ports {
-    async fn assert(
-        &self,
-        topology: &Topology,
-        mode: DriftMode,
-    ) -> Result<Vec<Drift>, TransportError> {
-        self.apply_topology(topology, Mode::Assert(mode))
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.apply_topology(topology, Mode::Create)
+    }
+
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.apply_topology(topology, Mode::Fix(&[]))
     }
 
     async fn reconcile(
@@ -443,14 +443,6 @@ impl Administration for Ports {
         Ok(resources)
     }
 
-    async fn read(
-        &self,
-        stream: StreamName,
-        position: Position,
-    ) -> Result<Option<StoredMessage>, TransportError> {
-        self.with_stream(stream, Operation::Read, |state, _| state.log.read(&position))
-    }
-
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
         let broker = self.admin(Operation::Inspect)?;
         Ok(broker.stream(stream).map(|stream| stream.state(broker.clock.monotonic())))
@@ -471,6 +463,36 @@ impl Administration for Ports {
         }))
     }
 
+    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        let broker = self.admin(Operation::Retire)?;
+        let Some(stream) = broker.stream(consumer.stream) else { return Ok(false) };
+        let removed = stream.lock(broker.clock.monotonic()).consumers.remove(&consumer.consumer);
+        let Some(mut removed) = removed else { return Ok(false) };
+        let mut effects = Effects::default();
+        removed.wake(&mut effects);
+        broker.apply(effects);
+        Ok(true)
+    }
+}
+
+#[async_trait]
+impl LogAdministration for Ports {
+    async fn settings(&self, stream: StreamName) -> Result<Option<StreamSettings>, TransportError> {
+        let broker = self.admin(Operation::Inspect)?;
+        Ok(broker.stream(stream).map(|stream| {
+            let spec = &stream.lock(broker.clock.monotonic()).spec;
+            StreamSettings { subjects: spec.subjects.clone(), replicas: spec.replicas }
+        }))
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        position: Position,
+    ) -> Result<Option<StoredMessage>, TransportError> {
+        self.with_stream(stream, Operation::Read, |state, _| state.log.read(&position))
+    }
+
     async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
         let found =
             self.admin(Operation::Pause)?.with_consumer(consumer, |consumer, _, effects| {
@@ -481,17 +503,6 @@ impl Administration for Ports {
             TransportError::new(ErrorKind::NotFound, Operation::Pause)
                 .with_subject(consumer.to_string())
         })
-    }
-
-    async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
-        let broker = self.admin(Operation::Retire)?;
-        let Some(stream) = broker.stream(consumer.stream) else { return Ok(false) };
-        let removed = stream.lock(broker.clock.monotonic()).consumers.remove(&consumer.consumer);
-        let Some(mut removed) = removed else { return Ok(false) };
-        let mut effects = Effects::default();
-        removed.wake(&mut effects);
-        broker.apply(effects);
-        Ok(true)
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
@@ -541,6 +552,7 @@ impl Administration for Ports {
                     in_flight: counts.in_flight.unwrap_or(0),
                     retrying: false,
                     ordered: consumer.spec.config.ordered,
+                    max_ack_pending: Some(consumer.spec.config.max_ack_pending),
                 }
             });
             floors.filter(|floor| floor.consumer != Resource::Consumer(marker())).collect()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use mesh_core::identity::Principal;
 use mesh_core::name::{InstanceName, ModuleName, NodeName};
 use mesh_core::permissions::{AnnotatedPermissions, Permissions};
-use mesh_core::port::{Connection, DriftMode, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Connection, ErrorKind, Operation, TransportError};
 use mesh_core::subject::SubjectError;
 use mesh_core::topology::Account;
 use mesh_manifest::Mesh;
@@ -83,7 +83,7 @@ impl InMemoryMesh {
         })?;
         let controller =
             broker.connect(Principal::Controller { name }, Permissions::for_controller())?;
-        controller.administration()?.assert(&topology, DriftMode::Report).await?;
+        controller.administration()?.assert(&topology).await?;
         let users = Users::FromFiles { revoked: BTreeSet::new() };
         Ok(Self { mesh: Arc::new(mesh), users: Arc::new(RwLock::new(users)), broker, controller })
     }

@@ -66,7 +66,7 @@ pub async fn connect(
     #[cfg(feature = "admin")]
     if matches!(handle.principal, mesh_core::identity::Principal::Controller { .. }) {
         let admin = crate::admin::Admin::new(handle);
-        return Ok(connection.with_administration(Arc::new(admin)));
+        return Ok(connection.with_log(Arc::new(admin)));
     }
     Ok(connection)
 }

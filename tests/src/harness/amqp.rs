@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use mesh_conformance::adapter::suite::{Harness, StartError, TestBroker};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Capability, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
 use mesh_testkit::fixtures::controller;
 use mesh_transport_amqp::{AmqpOptions, connect};
@@ -53,7 +53,7 @@ impl Harness for AmqpHarness {
             users: Mutex::default(),
         };
         let controller = backend.connect(controller(), None).await?;
-        let drift = controller.administration()?.assert(topology, DriftMode::Report).await?;
+        let drift = controller.administration()?.assert(topology).await?;
         if !drift.is_empty() {
             return Err(format!("unexpected drift in an empty virtual host: {drift:?}").into());
         }

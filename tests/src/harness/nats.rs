@@ -15,7 +15,7 @@ use mesh_conformance::adapter::suite::{Harness, Hook, HookError, StartError, Tes
 use mesh_core::credential::Login;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Capability, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::topology::{StreamName, Topology, api_filter};
 use mesh_manifest::Mesh;
 use mesh_server::Version;
@@ -59,7 +59,7 @@ impl Harness for NatsHarness {
         let mut backend =
             NatsBackend { harness: *self, server, layout: Mutex::new(layout), maintenance: None };
         let controller = backend.connect(controller(), None).await?;
-        controller.administration()?.assert(topology, DriftMode::Report).await?;
+        controller.administration()?.assert(topology).await?;
         let streams = [StreamName::Events, StreamName::EventsDead, StreamName::Advisories];
         if streams.into_iter().all(|stream| topology.stream(stream).is_some()) {
             backend.maintenance = Some(forward_dead_letters(controller, topology.clone())?);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::harness::nats::forward_dead_letters;
 use crate::servers::Certificate;
 use crate::servers::nats::{Cluster, ClusterFiles, Layout, NatsConfig, NatsServer, RawNats, User};
-use mesh_core::port::{Connection, DriftMode};
+use mesh_core::port::Connection;
 use mesh_core::topology::Topology;
 use mesh_transport_nats::{Endpoint, NatsOptions, connect};
 use tokio::sync::Mutex;
@@ -65,7 +65,7 @@ impl MeshFixture {
         let server = peers.remove(0);
         let controller = find_user(&layout, "controller");
         let controller = connect_as(peers.first().unwrap_or(&server), controller).await?;
-        controller.administration()?.assert(&topology, DriftMode::Report).await?;
+        controller.administration()?.assert(&topology).await?;
         let probes = Mutex::default();
         let fixture = Self { server, peers, probes, layout, setup, controller, base, topology };
         if !fixture.peers.is_empty() {
@@ -94,7 +94,7 @@ impl MeshFixture {
         let leader = self.servers().min_by_key(|server| server.name()).ok_or("no members")?;
         move_leaders(leader, &mut probes[0]).await?;
         // This returns when every new leader answers requests.
-        self.controller.administration()?.assert(&self.topology, DriftMode::Report).await?;
+        self.controller.administration()?.assert(&self.topology).await?;
         Ok(())
     }
 

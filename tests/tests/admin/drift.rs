@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_admin::genesis::DriftStatus::{self, Blocked, NeedsApproval, Reconcilable, Reconciled};
-use mesh_admin::genesis::{Approval, DriftPolicy, Genesis, Mode, Report, ResourceKind};
+use mesh_admin::genesis::{Approval, Genesis, Mode, Report};
 use mesh_core::permissions::Permissions;
-use mesh_core::port::Connection;
+use mesh_core::port::{Connection, Setting};
 use mesh_core::topology::StreamName;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::{controller, module};
@@ -82,6 +82,7 @@ const CASES: &[(&str, &str, Change, DriftStatus, &str)] = &[
     ("EVENTS", "no_ack", Update, Reconciled, r#"{"no_ack": true}"#),
     ("EVENTS", "sealed", Update, Blocked, r#"{"sealed": true}"#),
     ("EVENTS", "deny_purge", Update, Blocked, r#"{"deny_purge": true}"#),
+    ("EVENTS", "deny_delete", Update, Blocked, r#"{"deny_delete": true}"#),
     ("BUILDS", "deny_purge", Recreate, Reconciled, r#"{"deny_purge": false}"#),
     ("ADVISORIES", "retention", Recreate, Blocked, r#"{"retention": "limits"}"#),
     ("NODES", "deny_purge", Update, Blocked, r#"{"deny_purge": true, "allow_rollup_hdrs": false}"#),
@@ -239,18 +240,13 @@ async fn fill(bus: &TestBus, shop: &Connection) {
 }
 
 #[test]
-fn every_policy_has_a_case() {
-    for kind in [ResourceKind::Stream, ResourceKind::Consumer] {
+fn every_setting_has_a_case() {
+    for (settings, of_consumer) in [(Setting::OF_STREAMS, false), (Setting::OF_CONSUMERS, true)] {
         // A stream's replica count can differ only in a cluster.
-        for (field, _) in kind.policies().iter().filter(|(field, _)| *field != "num_replicas") {
-            assert!(
-                CASES
-                    .iter()
-                    .any(|case| ResourceKind::from_name(case.0) == kind && case.1 == *field),
-                "{field}"
-            );
+        for setting in settings.iter().filter(|setting| **setting != Setting::Replicas) {
+            let mut cases = CASES.iter().filter(|case| case.0.contains('/') == of_consumer);
+            assert!(cases.any(|case| case.1 == setting.as_str()), "{setting}");
         }
-        assert!(matches!(kind.policy("unknown"), DriftPolicy::Immutable(..)));
     }
 }
 
@@ -262,7 +258,7 @@ async fn drift_is_handled_by_policy_and_loses_no_message() {
     let mut covered = Vec::new();
     for (object, field, change, outcome, changes) in CASES {
         // The default tier runs one case for each kind of resource and outcome.
-        let class = (ResourceKind::from_name(object), *outcome);
+        let class = (object.contains('/'), *outcome);
         if mesh_tests::by_tier(true, false) && covered.contains(&class) {
             continue;
         }
@@ -352,7 +348,7 @@ async fn max_age_is_not_lowered_below_the_oldest_message_despite_clock_skew() {
     let clock = SkewedClock::new(Arc::new(broker_clock.clone()));
     let skewed =
         Connection::new(controller(), Arc::new(clock.clone()), Arc::clone(admin.transport()))
-            .with_administration(Arc::clone(admin.administration().unwrap()));
+            .with_log(Arc::clone(admin.log().unwrap()));
     let keep_for = async |count| {
         Genesis::new(&with_events(|events| events.max_age = Some(days(count))))
             .run(&skewed, Mode::Reconcile)

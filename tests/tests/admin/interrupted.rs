@@ -9,8 +9,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_admin::genesis::{Genesis, Mode};
 use mesh_core::port::{
-    AckFloor, Administration, Connection, ConsumerState, Drift, DriftMode, ErrorKind, Operation,
-    Position, Resource, StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, Connection, ConsumerState, Drift, ErrorKind, LogAdministration,
+    Operation, Position, Resource, StoredMessage, StreamSettings, StreamState, TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
@@ -31,7 +31,7 @@ pub(crate) enum Fault {
 
 /// Injects a fault into one administration call.
 pub(crate) struct Faulty {
-    inner: Arc<dyn Administration>,
+    inner: Arc<dyn LogAdministration>,
     server: Option<Arc<MeshServer>>,
     fault: Fault,
     target: usize,
@@ -55,12 +55,12 @@ impl Faulty {
         fault: Fault,
         target: usize,
     ) -> (Arc<Self>, Connection) {
-        let inner = Arc::clone(controller.administration().unwrap());
+        let inner = Arc::clone(controller.log().unwrap());
         let calls = AtomicUsize::new(0);
         let resume = Notify::new();
         let largest_purge = AtomicU64::new(0);
         let faulty = Arc::new(Self { inner, server, fault, target, calls, resume, largest_purge });
-        (Arc::clone(&faulty), controller.clone().with_administration(faulty))
+        (Arc::clone(&faulty), controller.clone().with_log(faulty))
     }
 
     pub(crate) fn calls(&self) -> usize {
@@ -107,12 +107,12 @@ impl Faulty {
 
 #[async_trait]
 impl Administration for Faulty {
-    async fn assert(
-        &self,
-        topology: &Topology,
-        mode: DriftMode,
-    ) -> Result<Vec<Drift>, TransportError> {
-        self.run(self.inner.assert(topology, mode)).await
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.run(self.inner.assert(topology)).await
+    }
+
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        self.run(self.inner.compare(topology)).await
     }
 
     async fn reconcile(
@@ -125,14 +125,6 @@ impl Administration for Faulty {
 
     async fn list(&self) -> Result<Vec<Resource>, TransportError> {
         self.run(self.inner.list()).await
-    }
-
-    async fn read(
-        &self,
-        stream: StreamName,
-        position: Position,
-    ) -> Result<Option<StoredMessage>, TransportError> {
-        self.run(self.inner.read(stream, position)).await
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -148,6 +140,25 @@ impl Administration for Faulty {
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         self.run(self.inner.retire(consumer)).await
+    }
+}
+
+#[async_trait]
+impl LogAdministration for Faulty {
+    async fn settings(&self, stream: StreamName) -> Result<Option<StreamSettings>, TransportError> {
+        self.run(self.inner.settings(stream)).await
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
+        self.run(self.inner.set_paused(consumer, paused)).await
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        position: Position,
+    ) -> Result<Option<StoredMessage>, TransportError> {
+        self.run(self.inner.read(stream, position)).await
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {

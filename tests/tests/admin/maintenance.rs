@@ -10,8 +10,8 @@ use mesh_core::dead_letter::{DeadLetter, FailureRecord};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
-    Administration, AppendOptions, Connection, ConsumeOptions, DriftMode, ErrorKind, Position,
-    Reason, StoredMessage,
+    Administration, AppendOptions, Connection, ConsumeOptions, ErrorKind, Position, Reason,
+    StoredMessage,
 };
 use mesh_core::topology::StreamName::{Advisories, Events, EventsDead};
 use mesh_core::topology::{StreamName, StreamSpec, Topology};
@@ -303,7 +303,7 @@ async fn record_and_floors_of_an_earlier_stream_do_not_apply() {
     bus.fail("n1_mail", 1).await;
     bus.wait(1).await;
     bus.topology = topology(|_| {});
-    bus.admin().assert(&bus.topology, DriftMode::Report).await.unwrap();
+    bus.admin().assert(&bus.topology).await.unwrap();
     bus.publish(SOLD, 1).await;
     bus.fail("n1_mail", 1).await;
     bus.start();
@@ -451,7 +451,7 @@ async fn records_and_consumers_that_appear_during_the_grace_period_are_respected
     bus.fail("n1_mail", 1).await;
     let unmanaged = consumer_spec(consumer(Events, "n1_old"), &[UNREAD], TIMEOUT);
     let topology = bus.topology.clone().with_consumer(unmanaged);
-    bus.admin().assert(&topology, DriftMode::Report).await.unwrap();
+    bus.admin().assert(&topology).await.unwrap();
     bus.wait(10).await;
     assert_eq!(bus.letters().await, ["n1_mail 1 max-attempts copy"]);
     assert_eq!(bus.sequences(Events).await, Vec::from_iter(11..=19));

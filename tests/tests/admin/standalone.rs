@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_admin::standalone::{self, Discard, Error, Registration};
 use mesh_core::message::Message;
-use mesh_core::port::{AppendOptions, Connection, DriftMode};
+use mesh_core::port::{AppendOptions, Connection};
 use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::Endpoint;
@@ -94,14 +94,14 @@ async fn existing_stream_is_kept_and_a_foreign_one_is_refused() {
     let bus = Bus::start().await;
     let admin = bus.controller.administration().unwrap();
     let tuned = Topology::new().with_events_max_bytes(1 << 24);
-    admin.assert(&tuned, DriftMode::Report).await.unwrap();
+    admin.assert(&tuned).await.unwrap();
     bus.register("consumes = ['shop.a']").await.unwrap();
-    assert_eq!(admin.assert(&tuned, DriftMode::Report).await.unwrap(), []);
+    assert_eq!(admin.assert(&tuned).await.unwrap(), []);
     assert_eq!(standalone::status(&bus.controller, None).await.unwrap().alarms, []);
 
     let mut foreign = tuned.stream(StreamName::Events).unwrap().clone();
     foreign.subjects = vec!["orders.>".parse().unwrap()];
-    admin.assert(&tuned.with_stream(foreign), DriftMode::Reconcile).await.unwrap();
+    mesh_tests::topology::converge(&**admin, &tuned.with_stream(foreign)).await.unwrap();
     assert!(matches!(bus.register("").await, Err(Error::Foreign(_))));
 }
 

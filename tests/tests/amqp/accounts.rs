@@ -9,7 +9,7 @@ use mesh_core::dead_letter::{DeadLetter, DeadLetterReason};
 use mesh_core::declaration::{DeclarationRevision, Freshness};
 use mesh_core::json::JsonText;
 use mesh_core::message::{Headers, Message, MessageParts, names};
-use mesh_core::port::{AppendOptions, DriftMode, ErrorKind, Reason};
+use mesh_core::port::{AppendOptions, ErrorKind, Reason};
 use mesh_core::topology::{AmqpQueue, ConsumerSpec, StreamName, Topology};
 use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
 use mesh_policy::compose::rabbit as compose;
@@ -197,11 +197,11 @@ async fn hand_written_queues_are_reported_as_drift_and_left_unchanged() {
     let admin = controller.administration().unwrap();
     let consumes = [filter("m1.happened")];
     let topology = Topology::new().with_module(&node("n1"), &module_name("m2"), &consumes).unwrap();
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
-        let drift = admin.assert(&topology, mode).await.unwrap();
+    for _ in 0..2 {
+        let drift = mesh_tests::topology::converge(&**admin, &topology).await.unwrap();
         assert!(drift.iter().all(|drift| !drift.reconciled), "{drift:?}");
-        let m2_drift = drift.iter().filter(|drift| drift.object == "EVENTS/n1_m2");
-        let mut fields: Vec<_> = m2_drift.map(|drift| drift.field).collect();
+        let m2_drift = drift.iter().filter(|drift| drift.resource.to_string() == "EVENTS/n1_m2");
+        let mut fields: Vec<_> = m2_drift.map(|drift| drift.setting.as_str()).collect();
         fields.sort_unstable();
         // Settings that come from a policy are invisible to AMQP.
         assert_eq!(
@@ -219,7 +219,7 @@ async fn composed_queues_have_no_drift() {
     let fixture = composed_fixture().await;
     let controller = fixture.connect("substrate").await;
     let topology = mesh().topology().unwrap();
-    let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
+    let drift = controller.administration().unwrap().assert(&topology).await;
     assert_eq!(drift.unwrap(), []);
 }
 

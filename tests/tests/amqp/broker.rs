@@ -13,7 +13,7 @@ use mesh_core::identity::Responder;
 use mesh_core::json::JsonText;
 use mesh_core::message::{Headers, Message};
 use mesh_core::port::{
-    AppendOptions, Connection, ConsumeOptions, DriftMode, ErrorKind, PublishOptions, ReceiveError,
+    AppendOptions, Connection, ConsumeOptions, ErrorKind, PublishOptions, ReceiveError,
 };
 use mesh_core::topology::{ConsumerConfig, StreamName, Topology};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent};
@@ -325,7 +325,7 @@ async fn full_tier_adapter_needs_no_deprecated_feature_or_default_queue_type() {
         topology.with_module(&node("n1"), &module_name("mail"), &[filter("mail.>")]).unwrap();
     let controller = fixture.connect_new("substrate").await;
     for _ in 0..2 {
-        let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
+        let drift = controller.administration().unwrap().assert(&topology).await;
         assert_eq!(drift.unwrap(), []);
     }
     let mail = fixture.connect("n1.mail").await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesh_core::credential::Credential;
-use mesh_core::port::{Connection, DriftMode};
+use mesh_core::port::Connection;
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::StreamName;
 use mesh_manifest::{Mesh, MeshFile, ModuleManifest};
@@ -97,7 +97,7 @@ async fn mesh_runs_on_the_documented_configuration() {
         connect_as(&server, "controller", r#""kind": "controller", "name": "c1""#).await;
     let administration = controller.administration().unwrap();
     let topology = mesh().topology().unwrap();
-    assert_eq!(administration.assert(&topology, DriftMode::Reconcile).await.unwrap(), []);
+    assert_eq!(administration.assert(&topology).await.unwrap(), []);
 
     let [mail_manifest, audit_manifest] = manifests();
     let module = |module: &str| format!(r#""node": "n1", "module": "{module}""#);

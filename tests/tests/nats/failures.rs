@@ -1,7 +1,7 @@
 //! Failure records and the server's advisories.
 
 use mesh_core::dead_letter::{DeadLetter, DeadLetterReason, FailureRecord};
-use mesh_core::port::{ConsumeOptions, DriftMode, Position, Reason};
+use mesh_core::port::{ConsumeOptions, Position, Reason};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{self, consumer_spec, with_stream};
 use mesh_tests::harness::nats::forward_dead_letters;
@@ -15,7 +15,7 @@ async fn start() -> (Fixture, Client) {
     let topology = with_stream(Topology::new(), StreamName::Advisories, |advisories| {
         advisories.max_messages_per_subject = Some(1);
     });
-    controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
+    controller.administration().unwrap().assert(&topology).await.unwrap();
     (fixture, controller)
 }
 
@@ -84,7 +84,7 @@ async fn longest_reasons_and_names_fit_into_the_stream() {
     let longest = fixtures::consumer(StreamName::Events, &format!("{0}_{0}", "x".repeat(63)));
     let spec = consumer_spec(longest.clone(), &[EVENT], NEVER);
     let topology = Topology::new().with_consumer(spec);
-    controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
+    controller.administration().unwrap().assert(&topology).await.unwrap();
     let client = fixture.connect("mail").await;
     let consuming = client.streams().unwrap().consume(longest, ConsumeOptions::default());
     let mut events = consuming.await.unwrap();

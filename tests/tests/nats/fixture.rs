@@ -12,7 +12,7 @@ use mesh_core::identity::{Principal, Responder};
 use mesh_core::message::{Headers, Message, PublishId};
 use mesh_core::port::{
     AppendAck, AppendOptions, Calls, CloseReport, Connection, ConsumeOptions, ConsumerState,
-    Deliveries, DriftMode, Incoming, PublishOptions, ServeOptions, SubscribeOptions, Subscription,
+    Deliveries, Incoming, PublishOptions, ServeOptions, SubscribeOptions, Subscription,
 };
 pub(crate) use mesh_core::port::{ConnectionState, ErrorKind, ReceiveError, TransportError};
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, ConsumerSpec, StreamName, Topology};
@@ -116,7 +116,7 @@ pub(crate) async fn provision(address: SocketAddr, config: ConsumerConfig) {
     let topology = topology.with_consumer(ConsumerSpec { config, ..spec });
     let endpoint = login(address, fixtures::controller(), USER, PASSWORD);
     let controller = Client::new(endpoint, options()).await;
-    controller.administration().unwrap().assert(&topology, DriftMode::Report).await.unwrap();
+    controller.administration().unwrap().assert(&topology).await.unwrap();
 }
 
 pub(crate) async fn controller(address: SocketAddr) -> Client {

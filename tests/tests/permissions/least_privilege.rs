@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::{Direction, Effect, Permissions, Rule, Rules};
-use mesh_core::port::{Connection, DriftMode};
+use mesh_core::port::Connection;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
 use mesh_policy::compose::{Composition, User};
@@ -80,7 +80,7 @@ pub async fn recreate_consumer(
 ) {
     let administration = controller.administration().unwrap();
     administration.retire(consumer).await.unwrap();
-    administration.assert(topology, DriftMode::Reconcile).await.unwrap();
+    mesh_tests::topology::converge(&**administration, topology).await.unwrap();
 }
 
 /// Runs the flows and describes the first one that fails, if any.

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use mesh_core::credential::{Login, Secret};
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Connection, DriftMode, TransportError};
+use mesh_core::port::{Connection, TransportError};
 use mesh_core::topology::{Account, ConsumerRef, Topology};
 use mesh_manifest::Isolation;
 use mesh_policy::compose;
@@ -107,7 +107,7 @@ async fn check_sample(mode: Mode, offset: usize) {
     let server = NatsServer::launch(NatsConfig::new().jetstream().with(text)).await.unwrap();
     let bus = log_in(&server, "controller", controller()).await.unwrap();
     let topology = case.composition.topology().clone();
-    bus.administration().unwrap().assert(&topology, DriftMode::Reconcile).await.unwrap();
+    mesh_tests::topology::converge(&**bus.administration().unwrap(), &topology).await.unwrap();
     let backend = NatsBackend { server, controller: bus, topology };
 
     for user in users() {

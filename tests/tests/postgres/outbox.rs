@@ -2,7 +2,6 @@
 
 use futures_util::future::join_all;
 use mesh_core::identity::Principal;
-use mesh_core::port::DriftMode;
 use mesh_core::topology::{Account, StreamName};
 use mesh_postgres::{Error, Transaction, inbox};
 use mesh_sdk::memory::User;
@@ -50,7 +49,7 @@ impl Fixture {
         let mut events = topology.stream(StreamName::Events).unwrap().clone();
         events.max_message_bytes = Some(bytes);
         let admin = self.mesh.controller().administration().unwrap();
-        admin.assert(&topology.with_stream(events), DriftMode::Reconcile).await.unwrap();
+        mesh_tests::topology::converge(&**admin, &topology.with_stream(events)).await.unwrap();
     }
 }
 

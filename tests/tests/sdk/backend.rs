@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use mesh_core::credential::Credential;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Connection, DriftMode};
+use mesh_core::port::Connection;
 use mesh_core::topology::Topology;
 use mesh_manifest::Mesh;
 use mesh_sdk::memory::{InMemoryMesh, Listener};
@@ -109,7 +109,7 @@ impl Backend {
     /// Declares the streams and consumers, and returns the controller's connection.
     pub(crate) async fn declare(&self, topology: &Topology) -> Connection {
         let controller = self.controller("controller").await;
-        controller.administration().unwrap().assert(topology, DriftMode::Report).await.unwrap();
+        controller.administration().unwrap().assert(topology).await.unwrap();
         controller
     }
 

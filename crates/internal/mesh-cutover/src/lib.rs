@@ -36,7 +36,7 @@ pub use journal::{Journal, JournalError, MemoryJournal, Phase};
 use mesh_core::cutover::UserPhase;
 use mesh_core::identity::Principal;
 use mesh_core::port::{
-    Administration, BrokerAccounts, ClientDirectory, Clock, Connection, TransportError,
+    BrokerAccounts, ClientDirectory, Clock, Connection, LogAdministration, TransportError,
 };
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_manifest::Mesh;
@@ -327,8 +327,8 @@ impl Cutover {
         self.ports.target.as_ref().map_err(|error| broker(TARGET)(error.clone()))
     }
 
-    fn target_admin(&self) -> Result<&dyn Administration> {
-        Ok(&**self.target()?.administration().map_err(broker(TARGET))?)
+    fn target_admin(&self) -> Result<&dyn LogAdministration> {
+        Ok(&**self.target()?.require_log().map_err(broker(TARGET))?)
     }
 
     fn report(&self, step: &'static str, user: Option<&User>, message: impl Into<String>) {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use mesh_admin::genesis::{events_fenced, set_events_fenced};
 use mesh_core::cutover::{marker, marker_subject};
 use mesh_core::message::Message;
-use mesh_core::port::{AppendOptions, DriftMode, ErrorKind};
+use mesh_core::port::{AppendOptions, ErrorKind};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
@@ -126,7 +126,7 @@ impl Cutover {
             legacy: false,
         });
         let admin = self.target_admin()?;
-        self.request(TARGET, admin.assert(&topology, DriftMode::Report)).await.map(drop)
+        self.request(TARGET, admin.assert(&topology)).await.map(drop)
     }
 
     pub(crate) async fn delete_marker(&self) -> Result<()> {

@@ -84,7 +84,7 @@ async fn read_standalone(bus: &Standalone) -> Snapshot {
         let topology = standalone::topology(controller).await?;
         flows = Flows::observed(&topology);
         // AMQP cannot list bindings, so the topology has only a placeholder for them.
-        if !controller.transport().capabilities().has(Capability::Sequences) {
+        if controller.log().is_none() {
             flows.events.clear();
         }
         standalone::status_of(controller, &topology, None).await

@@ -8,7 +8,7 @@ use mesh_admin::maintenance::Maintenance;
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::NodeName;
-use mesh_core::port::{AppendOptions, Connection, ConsumeOptions, DriftMode};
+use mesh_core::port::{AppendOptions, Connection, ConsumeOptions};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_manifest::Inspect;
 use mesh_manifest::{Mesh, ModuleManifest};
@@ -74,7 +74,7 @@ impl Project {
     pub(crate) async fn provision(&self) -> Connection {
         let controller = mesh_deploy::Project::open(&self.dir.0).unwrap().connect().await.unwrap();
         let admin = controller.administration().unwrap();
-        admin.assert(&self.topology(), DriftMode::Report).await.unwrap();
+        admin.assert(&self.topology()).await.unwrap();
         controller
     }
 

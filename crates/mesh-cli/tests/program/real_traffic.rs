@@ -6,7 +6,7 @@ use std::time::Duration;
 use mesh_core::identity::Principal;
 use mesh_core::name::InstanceName;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Connection, DriftMode};
+use mesh_core::port::Connection;
 use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, HandlerError, ReceivedEvent, RequestError, ToolCall};
 use mesh_tests::harness::nats::forward_dead_letters;
@@ -60,7 +60,7 @@ async fn capture_traffic() -> Vec<RawMessage> {
     let mut taps = [tap(&server, "tap-bus").await, tap(&server, "tap-edge").await];
     let controller = connect_as(&server, "controller").await;
     let administration = controller.administration().unwrap();
-    administration.assert(&mesh.topology().unwrap(), DriftMode::Report).await.unwrap();
+    administration.assert(&mesh.topology().unwrap()).await.unwrap();
     let forwarder = forward_dead_letters(controller.clone(), mesh.topology().unwrap()).unwrap();
 
     let mail = broker(&server, MAIL).await;

@@ -12,7 +12,7 @@ use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
     Administration, AppendAck, Capability, CloseReport, Connection, ConsumeOptions, Deliveries,
-    Delivery, Drift, DriftMode, ErrorKind, Incoming, PublishOptions, ReceiveError,
+    Delivery, Drift, ErrorKind, Incoming, LogAdministration, PublishOptions, ReceiveError,
     SubscribeOptions, Subscription, TransportError,
 };
 use mesh_core::subject::Filter;
@@ -248,6 +248,7 @@ impl<'a> Context<'a> {
             capabilities,
             publishers: None,
             admin: None,
+            log: None,
         })
     }
 
@@ -267,8 +268,9 @@ impl<'a> Context<'a> {
     /// Like [`start_durable_with`](Self::start_durable_with), and also connects [`Fixture::admin`].
     pub(crate) async fn start_admin_with(&self, topology: Topology) -> Result<Fixture, Failure> {
         let fixture = self.start_durable_with(topology).await?;
-        let admin = Arc::clone(fixture.controller().await?.administration()?);
-        Ok(Fixture { admin: Some(admin), ..fixture })
+        let controller = fixture.controller().await?;
+        let admin = Arc::clone(controller.administration()?);
+        Ok(Fixture { admin: Some(admin), log: controller.log().cloned(), ..fixture })
     }
 
     pub(crate) async fn stop(&self) {
@@ -294,6 +296,7 @@ pub(crate) struct Fixture {
     pub(crate) capabilities: Vec<Capability>,
     publishers: Option<[Connection; 2]>,
     admin: Option<Arc<dyn Administration>>,
+    log: Option<Arc<dyn LogAdministration>>,
 }
 
 impl Fixture {
@@ -312,12 +315,13 @@ impl Fixture {
         connected(self.admin.as_deref())
     }
 
-    pub(crate) async fn assert_topology(
-        &self,
-        topology: &Topology,
-        mode: DriftMode,
-    ) -> Result<Vec<Drift>, Failure> {
-        Ok(self.with_timeout("assert", self.admin().assert(topology, mode)).await??)
+    /// Like [`admin`](Self::admin), for a transport with `Sequences`.
+    pub(crate) fn log(&self) -> Result<&dyn LogAdministration, Failure> {
+        Ok(&**self.log.as_ref().ok_or_else(|| Failure::new("no `LogAdministration`"))?)
+    }
+
+    pub(crate) async fn assert_topology(&self, topology: &Topology) -> Result<Vec<Drift>, Failure> {
+        Ok(self.with_timeout("assert", self.admin().assert(topology)).await??)
     }
 
     /// Returns the number of messages in `stream`, or `None` if it does not exist.

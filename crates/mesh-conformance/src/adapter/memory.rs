@@ -8,7 +8,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Capability, Connection, DriftMode, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Capability, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::topology::Topology;
 use mesh_testkit::clock::ManualClock;
 use mesh_testkit::fixtures::controller;
@@ -74,7 +74,7 @@ impl Harness for DurableHarness {
         let clock = ManualClock::new();
         let broker = InMemoryDurableBroker::builder(Arc::new(clock.clone())).seed(1).build();
         let admin = broker.connect(controller(), Permissions::allow_all())?;
-        admin.administration()?.assert(topology, DriftMode::Report).await?;
+        admin.administration()?.assert(topology).await?;
         admin.transport().close(Duration::ZERO).await;
         Ok(Arc::new(DurableBroker { clock, broker }))
     }

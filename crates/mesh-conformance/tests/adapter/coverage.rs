@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 
 use mesh_conformance::adapter::suite::{self, Case};
 
-const PORTS: [&str; 4] = [
+const LOG: &str = include_str!("../../../mesh-core/src/port/log.rs");
+const PORTS: [&str; 5] = [
     include_str!("../../../mesh-core/src/port/transport.rs"),
     include_str!("../../../mesh-core/src/port/streams.rs"),
     include_str!("../../../mesh-core/src/port/requests.rs"),
     include_str!("../../../mesh-core/src/port/administration.rs"),
+    LOG,
 ];
 
 /// Returns the text of each guarantee in the documentation of `ports`, by case name.
@@ -58,9 +60,11 @@ fn cases_match_documented_guarantees() {
 
 #[test]
 fn case_capabilities_match_documentation() {
+    let of_log = guarantees(&[LOG]);
     let guarantees = guarantees(&PORTS);
     for case in suite::cases() {
-        let documented = documented_capability(&guarantees[case.name()]);
+        let implied = of_log.get(case.name()).map(|_| ("Sequences".to_owned(), false));
+        let documented = documented_capability(&guarantees[case.name()]).or(implied);
         // If a case has a fallback for a transport that lacks the whole port, its guarantee names
         // the capability that the port depends on.
         let capability =

@@ -1,7 +1,8 @@
 use std::sync::Arc;
 
 use super::{
-    Administration, Clock, ErrorKind, Operation, Requests, Streams, Transport, TransportError,
+    Administration, Clock, ErrorKind, LogAdministration, Operation, Requests, Streams, Transport,
+    TransportError,
 };
 use crate::identity::Principal;
 use crate::store::DedupStore;
@@ -17,6 +18,7 @@ pub struct Connection {
     streams: Option<Arc<dyn Streams>>,
     requests: Option<Arc<dyn Requests>>,
     administration: Option<Arc<dyn Administration>>,
+    log: Option<Arc<dyn LogAdministration>>,
     dedup_store: Option<Arc<dyn DedupStore>>,
     broker: Option<Arc<str>>,
     system: &'static str,
@@ -33,6 +35,7 @@ impl Connection {
             streams: None,
             requests: None,
             administration: None,
+            log: None,
             dedup_store: None,
             broker: None,
             system: "mesh",
@@ -53,10 +56,19 @@ impl Connection {
         self
     }
 
-    /// Adds the [`Administration`] port.
+    /// Sets the [`Administration`] port of a broker without a [log](Self::log).
     #[must_use]
     pub fn with_administration(mut self, administration: Arc<dyn Administration>) -> Self {
         self.administration = Some(administration);
+        self.log = None;
+        self
+    }
+
+    /// Sets the [`LogAdministration`] port, which also serves as the [`Administration`] port.
+    #[must_use]
+    pub fn with_log(mut self, log: Arc<dyn LogAdministration>) -> Self {
+        self.administration = Some(Arc::clone(&log) as _);
+        self.log = Some(log);
         self
     }
 
@@ -152,6 +164,23 @@ impl Connection {
                 )),
             }
         })
+    }
+
+    /// Returns the port for reading and trimming streams. It is `None` on a broker of queues, such as
+    /// RabbitMQ, and for any principal but the controller.
+    #[must_use]
+    pub fn log(&self) -> Option<&Arc<dyn LogAdministration>> {
+        self.log.as_ref()
+    }
+
+    /// Like [`log`](Self::log), for a caller that cannot work without it.
+    ///
+    /// # Errors
+    /// Fails like [`administration`](Self::administration), and with `Unsupported` on a broker of queues.
+    pub fn require_log(&self) -> Result<&Arc<dyn LogAdministration>, TransportError> {
+        self.administration()?;
+        let detail = "this broker has no sequence numbers";
+        self.log().ok_or_else(|| unsupported(Operation::Read).with_detail(detail))
     }
 }
 

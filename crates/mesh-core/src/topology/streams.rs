@@ -463,6 +463,14 @@ pub struct StreamSpec {
 }
 
 impl StreamSpec {
+    /// Returns whether the stream must allow purging: `NODES` needs it for its rollups, and `EVENTS`
+    /// for trimming. On the others, anyone who can make the server send a message could purge them
+    /// (protocol §4).
+    #[must_use]
+    pub fn allows_purge(&self) -> bool {
+        self.retention == Retention::NewestPerSubject || self.name == StreamName::Events
+    }
+
     fn with_limits(self, limits: EventLimits) -> Self {
         Self {
             max_age: Some(limits.max_age),

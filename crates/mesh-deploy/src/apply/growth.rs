@@ -83,7 +83,7 @@ async fn fence(old: &Deployment, controller: &Connection) -> Result<()> {
             "run this command again; until it succeeds or `mesh up` restarts, publishing may fail";
         Error::unavailable(format!("cannot update EVENTS on the old server: {error}"), hint)
     };
-    let admin = &**controller.administration().map_err(failed)?;
+    let admin = &**controller.require_log().map_err(failed)?;
     let topology = old.files.composition().topology();
     set_events_fenced(admin, topology, true).await.map_err(failed)?;
 

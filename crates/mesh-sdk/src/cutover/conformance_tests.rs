@@ -33,8 +33,8 @@ impl TestBroker for Decorated<Arc<dyn TestBroker>> {
         permissions: Option<Permissions>,
     ) -> Result<Connection, TransportError> {
         let source = self.0.connect(principal, permissions).await?;
-        let admin = source.administration().cloned().into_iter();
-        Ok(admin.fold(CutoverConnection::new(source).connection(), Connection::with_administration))
+        let admin = source.log().cloned().into_iter();
+        Ok(admin.fold(CutoverConnection::new(source).connection(), Connection::with_log))
     }
 
     async fn advance_time(&self, duration: Duration) {

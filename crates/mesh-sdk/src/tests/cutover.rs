@@ -28,7 +28,7 @@ async fn create_marker(target: &Fixture) {
         legacy: false,
     });
     let admin = target.controller.administration().unwrap();
-    admin.assert(&topology, DriftMode::Report).await.unwrap();
+    admin.assert(&topology).await.unwrap();
 }
 
 fn deny_all(fixture: &Fixture, name: &str) {

@@ -31,7 +31,7 @@ use mesh_core::json::JsonText;
 use mesh_core::message::{Message, names};
 use mesh_core::permissions::{ModuleGrants, Permissions};
 use mesh_core::port::{
-    AppendOptions, Capability, Clock, Connection, DriftMode, ErrorKind, Operation, Position,
+    AppendOptions, Capability, Clock, Connection, ErrorKind, Operation, Position,
 };
 use mesh_core::subject::Filter;
 use mesh_core::tool::ToolFailure;
@@ -235,7 +235,8 @@ async fn configure(controller: &Connection, change: impl FnOnce(&mut ConsumerSpe
     let mut spec = topology.consumers().last().unwrap().clone();
     change(&mut spec);
     let admin = controller.administration().unwrap();
-    admin.assert(&topology.with_consumer(spec), DriftMode::Reconcile).await.unwrap();
+    let topology = topology.with_consumer(spec);
+    admin.reconcile(&topology, &admin.assert(&topology).await.unwrap()).await.unwrap();
 }
 
 fn builder(broker: &InMemoryDurableBroker, name: &str, grants: &ModuleGrants) -> BrokerBuilder {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::message::{Message, PublishId};
-use mesh_core::port::{AppendOptions, Clock as _, ConsumeOptions, Deliveries, DriftMode};
+use mesh_core::port::{AppendOptions, Clock as _, ConsumeOptions, Deliveries};
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_sdk::{Broker, HandlerError, MemoryDedupStore, ReceivedEvent, RetryPolicy};
 use mesh_testkit::fixtures::{header, module, subject, with_stream};
@@ -254,7 +254,7 @@ fn acknowledged_events_do_not_fill_the_stream() {
         let topology = mesh.composition().topology().clone();
         let small = with_stream(topology, StreamName::Events, |events| events.max_bytes = 2_000);
         let admin = mesh.mesh().controller().administration().unwrap();
-        admin.assert(&small, DriftMode::Reconcile).await.unwrap();
+        admin.reconcile(&small, &admin.assert(&small).await.unwrap()).await.unwrap();
         subscribe_scripted(&mesh, &mesh.broker("mail"), "shop.sold", Vec::new()).await;
         for _ in 0..50 {
             mesh.run_until(mesh.broker("shop").publish("sold", &())).await.unwrap();

@@ -1,9 +1,9 @@
-use mesh_core::port::{Connection, Drift, Position};
+use mesh_core::port::{Connection, Drift, Resource, Setting};
 
 use super::*;
 
 async fn assert_topology(controller: &Connection, topology: &Topology) -> Vec<Drift> {
-    wait(controller.administration().unwrap().assert(topology, DriftMode::Reconcile)).await.unwrap()
+    wait(controller.administration().unwrap().assert(topology)).await.unwrap()
 }
 
 #[tokio::test]
@@ -21,16 +21,16 @@ async fn queue_drift_is_reported_in_full_without_disturbing_consumers() {
         let drift = assert_topology(&controller, &topology(&["mail", "edge"], "shop.>")).await;
         let mut consumer_drift: Vec<_> = drift
             .iter()
-            .filter(|drift| drift.object != "EVENTS")
+            .filter(|drift| drift.resource == Resource::Consumer(events_of("n1_edge")))
             .map(|drift| {
-                (&*drift.object, drift.field, &*drift.expected, &*drift.found, drift.reconciled)
+                (drift.setting.as_str(), &*drift.expected, &*drift.found, drift.reconciled)
             })
             .collect();
         consumer_drift.sort_unstable();
         let expected = [
-            ("EVENTS/n1_edge", "x-dead-letter-exchange", "mesh.events.dead", "none", false),
-            ("EVENTS/n1_edge", "x-dead-letter-strategy", "at-least-once", "none", false),
-            ("EVENTS/n1_edge", "x-delivery-limit", "99", "4", false),
+            ("x-dead-letter-exchange", "mesh.events.dead", "none", false),
+            ("x-dead-letter-strategy", "at-least-once", "none", false),
+            ("x-delivery-limit", "99", "4", false),
         ];
         assert_eq!(consumer_drift, expected);
     }
@@ -44,10 +44,13 @@ async fn exchange_of_another_type_is_reported() {
     let fixture = Fixture::new().await;
     fixture.put("exchanges", "mesh.rpc", json!({ "type": "direct", "durable": true })).await;
     let drift = assert_topology(&fixture.connect_new("substrate").await, &Topology::new()).await;
-    let object = "mesh.rpc".into();
+    let resource = Resource::Other("mesh.rpc".into());
     let expected = "topic".into();
     let found = "direct".into();
-    assert_eq!(drift, [Drift { object, field: "type", expected, found, reconciled: false }]);
+    assert_eq!(
+        drift,
+        [Drift { resource, setting: Setting::ExchangeType, expected, found, reconciled: false }]
+    );
 }
 
 #[tokio::test]
@@ -56,14 +59,13 @@ async fn denied_declaration_names_the_object() {
     let fixture = Fixture::new().await;
     fixture.add(account("substrate").resource_permissions("", "", "")).await;
     let controller = fixture.connect("substrate").await;
-    let result =
-        controller.administration().unwrap().assert(&Topology::new(), DriftMode::Report).await;
+    let result = controller.administration().unwrap().assert(&Topology::new()).await;
     assert_eq!(expect_error(result, ErrorKind::Denied).subject(), Some("mesh.events"));
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn retiring_a_work_queue_and_reading_by_sequence_are_unsupported() {
+async fn retiring_a_work_queue_is_unsupported() {
     let fixture = Fixture::new().await;
     let controller = fixture.connect_new("substrate").await;
     assert_eq!(assert_topology(&controller, &Topology::new()).await, []);
@@ -73,10 +75,6 @@ async fn retiring_a_work_queue_and_reading_by_sequence_are_unsupported() {
         expect_error(retired, ErrorKind::Unsupported);
         assert_eq!(admin.inspect(stream).await.unwrap().unwrap().messages, 0);
     }
-    expect_error(
-        admin.read(StreamName::Events, Position::Sequence(1)).await,
-        ErrorKind::Unsupported,
-    );
 }
 
 #[tokio::test]

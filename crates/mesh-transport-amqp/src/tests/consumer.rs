@@ -15,7 +15,7 @@ async fn set_up(pattern: &str) -> (Fixture, Connection) {
     let fixture = Fixture::new().await;
     let controller = fixture.connect_new("substrate").await;
     let topology = topology(&["mail"], pattern).with_node(&fixtures::node("n1"));
-    let drift = controller.administration().unwrap().assert(&topology, DriftMode::Report).await;
+    let drift = controller.administration().unwrap().assert(&topology).await;
     assert_eq!(drift.unwrap(), []);
     (fixture, controller)
 }

@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::types::{AMQPValue, FieldArray, FieldTable};
 use lapin::{BasicProperties, Channel};
-use mesh_core::port::{DriftMode, ErrorKind, Operation, ReceiveError, RefusalReason};
+use mesh_core::port::{ErrorKind, Operation, ReceiveError, RefusalReason};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{self, filter, message};
 use mesh_tests::amqp::*;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use mesh_core::port::{Drift, DriftMode, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Drift, ErrorKind, Operation, Resource, Setting, TransportError};
 use mesh_core::subject::Filter;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, DeliverFrom, Retention, StreamSpec, Topology};
@@ -92,8 +92,8 @@ fn reject(kind: ErrorKind, object: &dyn fmt::Display, detail: &'static str) -> V
 /// The changes that [`reconcile`] may make.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mode<'a> {
-    /// Creates missing resources, and reports or fixes drift.
-    Assert(DriftMode),
+    /// Creates missing resources, and reports drift.
+    Create,
     /// Creates nothing and fixes only the given drift.
     Fix(&'a [Drift]),
 }
@@ -109,23 +109,24 @@ pub(crate) fn reconcile(
     effects: &mut Effects,
 ) -> Result<Vec<Drift>, TransportError> {
     validate(topology, streams)?;
-    let creates = matches!(mode, Mode::Assert(_));
+    let creates = matches!(mode, Mode::Create);
     for spec in topology.streams() {
         if creates && !streams.iter().any(|stream| stream.name == spec.name) {
             streams.push(Arc::new(Stream::new(spec.clone(), time, discard_settled)));
         }
     }
-    let mut diff = DriftCollector { mode, object: String::new(), found: Vec::new() };
+    let mut found = Vec::new();
     for stream in streams {
         let State { spec, log, consumers, consumer_instances, .. } = &mut *stream.state.lock();
         if let Some(desired) = topology.stream(stream.name) {
-            diff.object = stream.name.to_string();
-            diff.stream(spec, desired);
+            let resource = Resource::Stream(stream.name);
+            DriftCollector { mode, resource, found: &mut found }.stream(spec, desired);
         }
         for desired in topology.consumers().iter().filter(|c| c.reference.stream == stream.name) {
             if let Some(consumer) = consumers.get_mut(&desired.reference.consumer) {
-                diff.object = desired.reference.to_string();
-                diff.consumer(&mut consumer.spec, desired);
+                let resource = Resource::Consumer(desired.reference.clone());
+                DriftCollector { mode, resource, found: &mut found }
+                    .consumer(&mut consumer.spec, desired);
                 consumer.wake(effects);
             } else if creates {
                 *consumer_instances += 1;
@@ -134,49 +135,49 @@ pub(crate) fn reconcile(
             }
         }
     }
-    Ok(diff.found)
+    Ok(found)
 }
 
 struct DriftCollector<'a> {
     mode: Mode<'a>,
-    object: String,
-    found: Vec<Drift>,
+    resource: Resource,
+    found: &'a mut Vec<Drift>,
 }
 
 impl DriftCollector<'_> {
     fn stream(&mut self, actual: &mut StreamSpec, desired: &StreamSpec) {
-        self.mutable_field("subjects", &mut actual.subjects, &desired.subjects);
-        self.immutable_field("retention", &actual.retention, &desired.retention);
-        self.mutable_field("max_age", &mut actual.max_age, &desired.max_age);
-        self.mutable_field("max_bytes", &mut actual.max_bytes, &desired.max_bytes);
-        self.mutable_field(
-            "max_messages_per_subject",
+        self.mutable(Setting::Subjects, &mut actual.subjects, &desired.subjects);
+        self.immutable(Setting::Retention, &actual.retention, &desired.retention);
+        self.mutable(Setting::MaxAge, &mut actual.max_age, &desired.max_age);
+        self.mutable(Setting::MaxBytes, &mut actual.max_bytes, &desired.max_bytes);
+        self.mutable(
+            Setting::MaxMessagesPerSubject,
             &mut actual.max_messages_per_subject,
             &desired.max_messages_per_subject,
         );
-        self.mutable_field(
-            "max_message_bytes",
+        self.mutable(
+            Setting::MaxMessageBytes,
             &mut actual.max_message_bytes,
             &desired.max_message_bytes,
         );
-        self.mutable_field("max_consumers", &mut actual.max_consumers, &desired.max_consumers);
-        self.mutable_field(
-            "deduplication_window",
+        self.mutable(Setting::MaxConsumers, &mut actual.max_consumers, &desired.max_consumers);
+        self.mutable(
+            Setting::DeduplicationWindow,
             &mut actual.deduplication_window,
             &desired.deduplication_window,
         );
     }
 
     fn consumer(&mut self, actual: &mut ConsumerSpec, desired: &ConsumerSpec) {
-        self.mutable_field("filters", &mut actual.filters, &desired.filters);
-        self.mutable_field("ack_wait", &mut actual.config.ack_wait, &desired.config.ack_wait);
-        self.mutable_field(
-            "max_deliver",
+        self.mutable(Setting::Filters, &mut actual.filters, &desired.filters);
+        self.mutable(Setting::AckWait, &mut actual.config.ack_wait, &desired.config.ack_wait);
+        self.mutable(
+            Setting::MaxDeliver,
             &mut actual.config.max_deliver,
             &desired.config.max_deliver,
         );
-        self.mutable_field(
-            "max_ack_pending",
+        self.mutable(
+            Setting::MaxAckPending,
             &mut actual.config.max_ack_pending,
             &desired.config.max_ack_pending,
         );
@@ -184,22 +185,22 @@ impl DriftCollector<'_> {
             DeliverFrom::After(_) => DeliverFrom::New,
             other => other,
         };
-        self.immutable_field("deliver_from", &start(actual), &start(desired));
-        self.mutable_field("shared", &mut actual.config.shared, &desired.config.shared);
-        self.mutable_field("ordered", &mut actual.config.ordered, &desired.config.ordered);
+        self.immutable(Setting::DeliverFrom, &start(actual), &start(desired));
+        self.mutable(Setting::Shared, &mut actual.config.shared, &desired.config.shared);
+        self.mutable(Setting::Ordered, &mut actual.config.ordered, &desired.config.ordered);
     }
 
     /// Compares a setting that can be updated in place.
-    fn mutable_field<T: PartialEq + Clone + fmt::Debug>(
+    fn mutable<T: PartialEq + Clone + fmt::Debug>(
         &mut self,
-        field: &'static str,
+        setting: Setting,
         actual: &mut T,
         desired: &T,
     ) {
         if actual != desired {
-            let drift = self.drift(field, actual, desired);
+            let drift = self.drift(setting, actual, desired);
             let reconciled = match self.mode {
-                Mode::Assert(mode) => mode == DriftMode::Reconcile,
+                Mode::Create => false,
                 Mode::Fix(selected) => selected.iter().any(|other| other.is_same(&drift)),
             };
             if reconciled {
@@ -210,27 +211,22 @@ impl DriftCollector<'_> {
     }
 
     /// Compares a setting that a real server cannot update.
-    fn immutable_field<T: PartialEq + fmt::Debug>(
-        &mut self,
-        field: &'static str,
-        actual: &T,
-        desired: &T,
-    ) {
+    fn immutable<T: PartialEq + fmt::Debug>(&mut self, setting: Setting, actual: &T, desired: &T) {
         if actual != desired {
-            let drift = self.drift(field, actual, desired);
+            let drift = self.drift(setting, actual, desired);
             self.found.push(drift);
         }
     }
 
     fn drift(
         &self,
-        field: &'static str,
+        setting: Setting,
         actual: &impl fmt::Debug,
         desired: &impl fmt::Debug,
     ) -> Drift {
         Drift {
-            object: self.object.clone(),
-            field,
+            resource: self.resource.clone(),
+            setting,
             expected: format!("{desired:?}"),
             found: format!("{actual:?}"),
             reconciled: false,

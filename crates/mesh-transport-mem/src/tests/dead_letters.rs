@@ -38,7 +38,10 @@ async fn dead_lettering_is_retried_while_stream_is_full() {
 
     fixture.topology = with_dead_letter_limit(fixture.topology.clone(), 10_000);
     let admin = fixture.controller.administration().unwrap();
-    let drift = admin.assert(&fixture.topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin
+        .reconcile(&fixture.topology, &admin.assert(&fixture.topology).await.unwrap())
+        .await
+        .unwrap();
     assert_eq!(drift.len(), 1);
     fixture.clock.advance(Duration::from_secs(30));
     run_until_idle().await;

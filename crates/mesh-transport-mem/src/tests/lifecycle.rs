@@ -73,12 +73,12 @@ async fn invalid_topology_changes_nothing() {
         retention: Retention::Log,
         ..events_spec
     });
-    let result = admin.assert(&overlapping, DriftMode::Reconcile).await;
+    let result = admin.assert(&overlapping).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Invalid);
     let mut second = fixture.topology.consumers()[0].clone();
     second.reference.consumer = ConsumerName::new("other").unwrap();
     let second = fixture.topology.clone().with_consumer(second);
-    let result = admin.assert(&second, DriftMode::Reconcile).await;
+    let result = admin.assert(&second).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Invalid);
     fixture.assert_topology().await;
 }
@@ -101,7 +101,7 @@ async fn ack_from_deleted_consumer_does_not_affect_recreated_one() {
     let mut spec = topology.consumer(&events("n1_audit")).unwrap().clone();
     spec.deliver_from = DeliverFrom::All;
     topology = topology.with_consumer(spec);
-    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    admin.reconcile(&topology, &admin.assert(&topology).await.unwrap()).await.unwrap();
     let mut deliveries = fixture.consume(&reader, "n1_audit").await;
     let new = next(&mut deliveries).await;
     assert_eq!(new.info().sequence, old.info().sequence);

@@ -20,7 +20,7 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{Connection, Deliveries, Delivery, DriftMode, Incoming, ReceiveError};
+use mesh_core::port::{Connection, Deliveries, Delivery, Incoming, ReceiveError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 
@@ -91,7 +91,10 @@ impl Fixture {
 
     async fn assert_topology(&self) {
         let admin = self.controller.administration().unwrap();
-        let drift = admin.assert(&self.topology, DriftMode::Reconcile).await.unwrap();
+        let drift = admin
+            .reconcile(&self.topology, &admin.assert(&self.topology).await.unwrap())
+            .await
+            .unwrap();
         assert_eq!(drift, []);
     }
 

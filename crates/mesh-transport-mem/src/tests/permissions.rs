@@ -102,7 +102,7 @@ async fn administration_checks_current_permissions() {
     let audit = events("n1_audit");
     let denied = |kind: Option<ErrorKind>| assert_eq!(kind, Some(ErrorKind::Denied));
     let kind = |error: TransportError| error.kind();
-    denied(admin.assert(&Topology::new(), DriftMode::Reconcile).await.err().map(kind));
+    denied(admin.assert(&Topology::new()).await.err().map(kind));
     let first = Position::Sequence(1);
     denied(admin.read(StreamName::Events, first.clone()).await.err().map(kind));
     denied(admin.inspect(StreamName::Events).await.err().map(kind));

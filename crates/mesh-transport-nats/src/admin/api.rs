@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_nats::jetstream::ErrorCode;
 use async_trait::async_trait;
 use bytes::Bytes;
-use mesh_core::port::{ErrorKind, Operation, TransportError};
+use mesh_core::port::{ErrorKind, Operation, Resource, Setting, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName};
 use mesh_transport_util::deadline;
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::replicas::ClusterInfo;
-use super::settings::{Config, DELIVER_SUBJECT};
+use super::settings::{Config, key};
 use crate::client::Handle;
 use crate::jetstream::{self, error_code};
 
@@ -133,7 +133,7 @@ pub(super) struct ConsumerInfo {
 
 impl ConsumerInfo {
     pub(super) fn has_subscriber(&self) -> bool {
-        if self.config.contains_key(DELIVER_SUBJECT) {
+        if self.config.contains_key(key(Setting::DeliverSubject)) {
             return self.push_bound;
         }
         self.num_waiting > 0 || self.has_recent_progress().unwrap_or(false)
@@ -172,6 +172,15 @@ pub(super) struct ConsumerPosition {
 pub(super) enum ResourceRef<'a> {
     Stream(StreamName),
     Consumer(&'a ConsumerRef),
+}
+
+impl From<ResourceRef<'_>> for Resource {
+    fn from(resource: ResourceRef<'_>) -> Self {
+        match resource {
+            ResourceRef::Stream(stream) => Self::Stream(stream),
+            ResourceRef::Consumer(consumer) => Self::Consumer(consumer.clone()),
+        }
+    }
 }
 
 impl ResourceRef<'_> {

@@ -5,17 +5,14 @@
 
 use async_nats::jetstream::ErrorCode;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Drift, ErrorKind, Operation, Setting, TransportError};
 use mesh_core::topology::{
     ConsumerSpec, DeliverySubject, Retention, StreamName, StreamSpec, Topology,
 };
 use serde::de::IgnoredAny;
 
 use super::api::{Api, Requester, ResourceRef, StreamInfo, already_exists, is_rejection};
-use super::settings::{
-    self, Config, DELIVER_GROUP, DELIVER_SUBJECT, DISCARD, DURABLE_NAME, INACTIVE_THRESHOLD,
-    MAX_BYTES, MAX_CONSUMERS, MAX_PER_SUBJECT, REPLICAS, Setting,
-};
+use super::settings::{self, Config, Desired, key};
 use crate::error::error;
 use crate::jetstream::error_code;
 
@@ -26,29 +23,29 @@ const CONCURRENCY: usize = 32;
 #[derive(Clone, Copy)]
 pub(super) enum Mode<'a> {
     /// Creates missing resources and reports drift.
-    Report,
-    /// Creates missing resources and fixes drift.
-    FixAll,
+    Create,
     /// Creates nothing and fixes only the given drift.
-    FixOnly(&'a [Drift]),
+    Fix(&'a [Drift]),
 }
 
 impl Mode<'_> {
     fn creates(self) -> bool {
-        !matches!(self, Self::FixOnly(_))
+        matches!(self, Self::Create)
     }
 
     /// Returns the drifted settings that this mode fixes.
-    fn select<'s>(self, name: &str, settings: &'s [Setting], config: &Config) -> Vec<&'s Setting> {
-        let selected = |setting: &&Setting| match self {
-            Self::Report => false,
-            Self::FixAll => true,
-            Self::FixOnly(requested) => {
-                let drift = setting.drift(name, config, config);
-                requested.iter().any(|other| other.is_same(&drift))
-            }
+    fn select<'s>(
+        self,
+        resource: ResourceRef<'_>,
+        settings: &'s [Desired],
+        config: &Config,
+    ) -> Vec<&'s Desired> {
+        let Self::Fix(selected) = self else { return Vec::new() };
+        let is_selected = |desired: &&Desired| {
+            let drift = desired.drift(resource.into(), config, config);
+            selected.iter().any(|other| other.is_same(&drift))
         };
-        settings.iter().filter(|setting| !setting.matches(config)).filter(selected).collect()
+        settings.iter().filter(|desired| !desired.matches(config)).filter(is_selected).collect()
     }
 }
 
@@ -124,7 +121,7 @@ async fn require_other_streams<R: Requester>(
 async fn create_stream<R: Requester>(
     api: &Api<R>,
     spec: &StreamSpec,
-    settings: &[Setting],
+    settings: &[Desired],
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
     let resource = ResourceRef::Stream(spec.name);
@@ -134,7 +131,7 @@ async fn create_stream<R: Requester>(
         let refused = result.as_ref().err().and_then(error_code).and_then(optional_setting);
         // Without a mesh file, nobody can adapt these settings to the server.
         match refused.filter(|_| api.requester.is_standalone()) {
-            Some(key) if config.remove(key).is_some() => {}
+            Some(setting) if config.remove(key(setting)).is_some() => {}
             _ => break result,
         }
     };
@@ -151,11 +148,11 @@ async fn create_stream<R: Requester>(
 
 /// Returns the setting that the account's limits rule out, if a stream also works with its default.
 /// A cluster that merely lacks members answers with another code.
-fn optional_setting(code: ErrorCode) -> Option<&'static str> {
+fn optional_setting(code: ErrorCode) -> Option<Setting> {
     match code {
         // The account has limits only for other numbers of replicas.
-        ErrorCode::NO_LIMITS => Some(REPLICAS),
-        ErrorCode::MAXIMUM_CONSUMERS_LIMIT => Some(MAX_CONSUMERS),
+        ErrorCode::NO_LIMITS => Some(Setting::Replicas),
+        ErrorCode::MAXIMUM_CONSUMERS_LIMIT => Some(Setting::MaxConsumers),
         _ => None,
     }
 }
@@ -176,22 +173,22 @@ async fn delete_if_unused<R: Requester>(
 async fn update_stream<R: Requester>(
     api: &Api<R>,
     spec: &StreamSpec,
-    settings: &[Setting],
+    settings: &[Desired],
     info: StreamInfo,
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
     let resource = ResourceRef::Stream(spec.name);
-    let mut changes = mode.select(spec.name.as_str(), settings, &info.config);
+    let mut changes = mode.select(resource, settings, &info.config);
     // Lowering the per-subject limit deletes the oldest messages regardless of the discard policy,
     // so the change is skipped while any subject exceeds the new limit. Messages published after
     // this check are not covered.
-    let limit = changes.iter().find(|s| s.key == MAX_PER_SUBJECT && s.lowers(&info.config));
+    let limit = changes.iter().find(|it| it.lowers(Setting::MaxMessagesPerSubject, &info.config));
     if let Some(limit) = limit.map(|setting| setting.desired_limit())
         && spec.retention != Retention::NewestPerSubject
         && info.state.messages > limit
         && api.subjects(ASSERT, spec.name).await?.values().any(|&count| count > limit)
     {
-        remove(&mut changes, MAX_PER_SUBJECT);
+        remove(&mut changes, Setting::MaxMessagesPerSubject);
     }
     let after = apply(api, resource, info.config.clone(), changes).await?;
     Ok(report(resource, settings, &info.config, &after))
@@ -200,7 +197,7 @@ async fn update_stream<R: Requester>(
 async fn reconcile_consumer<R: Requester>(
     api: &Api<R>,
     spec: &ConsumerSpec,
-    settings: &[Setting],
+    settings: &[Desired],
     mode: Mode<'_>,
 ) -> Result<Vec<Drift>, TransportError> {
     let consumer = &spec.reference;
@@ -216,28 +213,28 @@ async fn reconcile_consumer<R: Requester>(
             Err(error) => return Err(error),
         },
     };
-    let mut changes = mode.select(&resource.name(), settings, &before);
-    let setting = |key| settings.iter().find(|setting| setting.key == key);
+    let mut changes = mode.select(resource, settings, &before);
+    let desired = |setting| settings.iter().find(|desired| desired.setting == setting);
 
     // An ephemeral consumer cannot become durable. Without its inactive threshold, the server would
     // apply a default and delete it within seconds.
-    if setting(DURABLE_NAME).is_some_and(|durable| !durable.matches(&before)) {
-        remove(&mut changes, INACTIVE_THRESHOLD);
+    if desired(Setting::DurableName).is_some_and(|durable| !durable.matches(&before)) {
+        remove(&mut changes, Setting::InactiveThreshold);
     }
     // The server accepts a new deliver group, but finds its subscribers only after a later change of
     // the deliver subject. So the group changes together with a temporary subject, which is then
     // restored. The server rejects this while the consumer has a subscriber.
     let mut config = before.clone();
-    if let Some(group) = remove(&mut changes, DELIVER_GROUP)
-        && let Some(subject) = setting(DELIVER_SUBJECT)
+    if let Some(group) = remove(&mut changes, Setting::Shared)
+        && let Some(subject) = desired(Setting::DeliverSubject)
     {
         let mut temporary = config.clone();
         group.apply(&mut temporary);
         let original = DeliverySubject::new(consumer.clone()).to_subject();
-        temporary.insert(DELIVER_SUBJECT.to_owned(), format!("{original}.temporary").into());
+        temporary.insert(key(subject.setting).to_owned(), format!("{original}.temporary").into());
         if let Some(updated) = api.update(resource, &temporary).await? {
             config = updated;
-            remove(&mut changes, DELIVER_SUBJECT);
+            remove(&mut changes, Setting::DeliverSubject);
             changes.insert(0, subject);
         }
     }
@@ -253,7 +250,7 @@ async fn apply<R: Requester>(
     api: &Api<R>,
     resource: ResourceRef<'_>,
     mut config: Config,
-    mut changes: Vec<&Setting>,
+    mut changes: Vec<&Desired>,
 ) -> Result<Config, TransportError> {
     changes.retain(|setting| !setting.immutable);
     if changes.is_empty() {
@@ -281,39 +278,39 @@ async fn try_update<R: Requester>(
     api: &Api<R>,
     resource: ResourceRef<'_>,
     config: &Config,
-    changes: &[&Setting],
+    changes: &[&Desired],
 ) -> Result<Option<Config>, TransportError> {
     let mut desired = config.clone();
     for setting in changes {
         setting.apply(&mut desired);
     }
     // A stream with message schedules cannot use `discard: new`, so shrinking it deletes messages.
-    let shrinks = changes.iter().any(|setting| setting.key == MAX_BYTES && setting.lowers(config));
-    if shrinks && desired.get(DISCARD) != Some(&"new".into()) {
+    let shrinks = changes.iter().any(|it| it.lowers(Setting::MaxBytes, config));
+    if shrinks && desired.get(key(Setting::Discard)) != Some(&"new".into()) {
         return Ok(None);
     }
     api.update(resource, &desired).await
 }
 
-fn remove<'a>(settings: &mut Vec<&'a Setting>, key: &str) -> Option<&'a Setting> {
-    let index = settings.iter().position(|setting| setting.key == key)?;
+fn remove<'a>(settings: &mut Vec<&'a Desired>, setting: Setting) -> Option<&'a Desired> {
+    let index = settings.iter().position(|desired| desired.setting == setting)?;
     Some(settings.remove(index))
 }
 
 /// Returns the drift in `before`. Fixes are also logged, because a later error discards the report.
 fn report(
     resource: ResourceRef<'_>,
-    settings: &[Setting],
+    settings: &[Desired],
     before: &Config,
     after: &Config,
 ) -> Vec<Drift> {
     let drifted = settings.iter().filter(|setting| !setting.matches(before));
     let drift: Vec<_> =
-        drifted.map(|setting| setting.drift(&resource.name(), before, after)).collect();
-    for Drift { object, field, expected, found, .. } in
+        drifted.map(|setting| setting.drift(resource.into(), before, after)).collect();
+    for Drift { resource, setting, expected, found, .. } in
         drift.iter().filter(|drift| drift.reconciled)
     {
-        tracing::debug!(%object, field, %expected, %found, "fixed a drifted setting");
+        tracing::debug!(%resource, %setting, %expected, %found, "fixed a drifted setting");
     }
     drift
 }

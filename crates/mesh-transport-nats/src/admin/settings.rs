@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use mesh_core::port::{Drift, ErrorKind, Operation, TransportError};
+use mesh_core::port::{Drift, ErrorKind, Operation, Resource, Setting, TransportError};
 use mesh_core::subject::{Filter, normalise, overlaps};
 use mesh_core::topology::{
     ConsumerSpec, DeliverFrom, DeliverySubject, Retention, StreamName, StreamSpec, Topology,
@@ -15,17 +15,24 @@ use serde_json::{Map, Value, json};
 use crate::consumer::PIN_TIMEOUT;
 use crate::error::error;
 
-// Settings that need special handling in updates.
-pub(super) const DISCARD: &str = "discard";
-pub(super) const MAX_BYTES: &str = "max_bytes";
-pub(super) const MAX_PER_SUBJECT: &str = "max_msgs_per_subject";
-pub(super) const MAX_CONSUMERS: &str = "max_consumers";
-pub(super) const REPLICAS: &str = "num_replicas";
-pub(super) const DURABLE_NAME: &str = "durable_name";
-pub(super) const DELIVER_SUBJECT: &str = "deliver_subject";
-const DELIVER_POLICY: &str = "deliver_policy";
-pub(super) const DELIVER_GROUP: &str = "deliver_group";
-pub(super) const INACTIVE_THRESHOLD: &str = "inactive_threshold";
+/// Returns the name of a setting in the server's configuration.
+pub(super) const fn key(setting: Setting) -> &'static str {
+    match setting {
+        Setting::DeduplicationWindow => "duplicate_window",
+        Setting::MaxMessages => "max_msgs",
+        Setting::MaxMessagesPerSubject => "max_msgs_per_subject",
+        Setting::MaxMessageBytes => "max_msg_size",
+        Setting::DeliverFrom => "deliver_policy",
+        Setting::Filters => "filter_subjects",
+        Setting::Shared => "deliver_group",
+        other => other.as_str(),
+    }
+}
+
+/// Returns a numeric setting, or `None` if it is unset or unlimited.
+pub(super) fn limit(config: &Config, setting: Setting) -> Option<u64> {
+    config.get(key(setting))?.as_u64().filter(|limit| *limit > 0)
+}
 
 /// The deliver policy of a consumer that was created with [`DeliverFrom::After`].
 const BY_START_SEQUENCE: &str = "by_start_sequence";
@@ -34,7 +41,7 @@ const BY_START_SEQUENCE: &str = "by_start_sequence";
 pub(super) type Config = Map<String, Value>;
 
 /// Returns the configuration for creating a resource.
-pub(super) fn config(name: &str, settings: &[Setting]) -> Config {
+pub(super) fn config(name: &str, settings: &[Desired]) -> Config {
     let mut config = Config::from_iter([("name".to_owned(), name.into())]);
     for setting in settings {
         setting.apply(&mut config);
@@ -42,12 +49,12 @@ pub(super) fn config(name: &str, settings: &[Setting]) -> Config {
     config
 }
 
-/// Returns the configuration for creating a consumer. The start sequence is not a [`Setting`],
+/// Returns the configuration for creating a consumer. The start sequence is not a [`Desired`],
 /// because it applies only at creation and never counts as drift.
-pub(super) fn consumer_config(spec: &ConsumerSpec, settings: &[Setting]) -> Config {
+pub(super) fn consumer_config(spec: &ConsumerSpec, settings: &[Desired]) -> Config {
     let mut config = config(spec.reference.consumer.as_str(), settings);
     if let DeliverFrom::After(sequence) = spec.deliver_from {
-        config.insert(DELIVER_POLICY.to_owned(), BY_START_SEQUENCE.into());
+        config.insert(key(Setting::DeliverFrom).to_owned(), BY_START_SEQUENCE.into());
         config.insert("opt_start_seq".to_owned(), sequence.saturating_add(1).into());
     }
     config
@@ -55,10 +62,8 @@ pub(super) fn consumer_config(spec: &ConsumerSpec, settings: &[Setting]) -> Conf
 
 /// Returns the settings of a stream, with dependencies before the settings that need them.
 ///
-/// A full stream or subject rejects new messages. Any empty message on a stream's purge API subject
-/// purges it, and in a single account a module can make the server send one (protocol §4). Purging
-/// is therefore allowed only on `NODES`, for its rollups, and on `EVENTS`, which maintenance trims.
-pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> {
+/// A full stream or subject rejects new messages.
+pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Desired>, TransportError> {
     let positive = |field, value: u128| positive(spec.name.as_str(), field, value, i64::MAX);
     let rollup = spec.retention == Retention::NewestPerSubject;
     let retention = if spec.retention == Retention::WorkQueue { "workqueue" } else { "limits" };
@@ -71,45 +76,48 @@ pub(super) fn stream(spec: &StreamSpec) -> Result<Vec<Setting>, TransportError> 
     let max_age = spec.max_age.map(|age| positive("max_age", age.as_nanos())).transpose()?;
     let window = positive("deduplication_window", spec.deduplication_window.as_nanos())?;
     let mut settings = vec![
-        Setting::filters("subjects", &spec.subjects),
-        Setting::text("retention", retention, "limits").immutable(),
-        Setting::duration("max_age", max_age.unwrap_or(0)),
-        Setting::duration("duplicate_window", window).reported_as("deduplication_window"),
-        Setting::text(DISCARD, "new", "old"),
-        Setting::limit(MAX_BYTES, Some(positive("max_bytes", spec.max_bytes.into())?)),
-        Setting::limit("max_msgs", None).reported_as("max_messages"),
-        Setting::limit(MAX_PER_SUBJECT, per_subject).reported_as("max_messages_per_subject"),
-        Setting::flag("discard_new_per_subject", per_subject.is_some()),
-        Setting::limit("max_msg_size", max_size.transpose()?).reported_as("max_message_bytes"),
-        Setting::limit(MAX_CONSUMERS, Some(positive("max_consumers", spec.max_consumers.into())?)),
-        Setting::text("storage", "file", "").immutable(),
-        Setting::count(REPLICAS, spec.replicas, 1),
-        Setting::flag("no_ack", false),
-        Setting::flag("sealed", false),
-        Setting::flag("deny_purge", !rollup && spec.name != StreamName::Events),
-        Setting::flag("allow_rollup_hdrs", rollup),
-        Setting::flag("allow_direct", false),
-        Setting::flag("allow_msg_ttl", false),
-        Setting::unset("subject_delete_marker_ttl"),
-        Setting::flag("allow_atomic", spec.allow_batches),
-        Setting::flag("allow_batched", false),
-        Setting::flag("allow_msg_counter", false),
-        Setting::flag("allow_msg_schedules", false),
-        Setting::text("persist_mode", "default", "default"),
-        Setting::unset("mirror"),
-        Setting::unset("sources"),
-        Setting::unset("subject_transform"),
-        Setting::unset("republish"),
-        Setting::unset("consumer_limits"),
+        Desired::filters(Setting::Subjects, &spec.subjects),
+        Desired::text(Setting::Retention, retention, "limits").immutable(),
+        Desired::duration(Setting::MaxAge, max_age.unwrap_or(0)),
+        Desired::duration(Setting::DeduplicationWindow, window),
+        Desired::text(Setting::Discard, "new", "old"),
+        Desired::limit(Setting::MaxBytes, Some(positive("max_bytes", spec.max_bytes.into())?)),
+        Desired::limit(Setting::MaxMessages, None),
+        Desired::limit(Setting::MaxMessagesPerSubject, per_subject),
+        Desired::flag(Setting::DiscardNewPerSubject, per_subject.is_some()),
+        Desired::limit(Setting::MaxMessageBytes, max_size.transpose()?),
+        Desired::limit(
+            Setting::MaxConsumers,
+            Some(positive("max_consumers", spec.max_consumers.into())?),
+        ),
+        Desired::text(Setting::Storage, "file", "").immutable(),
+        Desired::count(Setting::Replicas, spec.replicas, 1),
+        Desired::flag(Setting::NoAck, false),
+        Desired::flag(Setting::Sealed, false),
+        Desired::flag(Setting::DenyPurge, !spec.allows_purge()),
+        Desired::flag(Setting::AllowRollup, rollup),
+        Desired::flag(Setting::AllowDirect, false),
+        Desired::flag(Setting::AllowMessageTtl, false),
+        Desired::unset(Setting::DeleteMarkerTtl),
+        Desired::flag(Setting::AllowAtomic, spec.allow_batches),
+        Desired::flag(Setting::AllowBatched, false),
+        Desired::flag(Setting::AllowCounter, false),
+        Desired::flag(Setting::AllowSchedules, false),
+        Desired::text(Setting::PersistMode, "default", "default"),
+        Desired::unset(Setting::Mirror),
+        Desired::unset(Setting::Sources),
+        Desired::unset(Setting::SubjectTransform),
+        Desired::unset(Setting::Republish),
+        Desired::unset(Setting::ConsumerLimits),
     ];
     if matches!(spec.name, StreamName::Events | StreamName::EventsDead | StreamName::Advisories) {
-        settings.push(Setting::flag("deny_delete", false));
+        settings.push(Desired::flag(Setting::DenyDelete, false));
     }
     Ok(settings)
 }
 
 /// Returns the settings of a consumer with explicit acks and no flow control.
-pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportError> {
+pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Desired>, TransportError> {
     let consumer_config = &spec.config;
     let name = spec.reference.consumer.as_str();
     let positive =
@@ -122,49 +130,49 @@ pub(super) fn consumer(spec: &ConsumerSpec) -> Result<Vec<Setting>, TransportErr
     let max_deliver =
         consumer_config.max_deliver.map(|n| positive("max_deliver", n.into())).transpose()?;
     let max_ack_pending = positive("max_ack_pending", consumer_config.max_ack_pending as u128)?;
-    let mut settings = vec![Setting::text(DURABLE_NAME, name, "").immutable()];
+    let mut settings = vec![Desired::text(Setting::DurableName, name, "").immutable()];
     settings.extend(if spec.reference.stream.is_pulled() { pull(spec) } else { push(spec) });
     settings.extend([
-        Setting::text(DELIVER_POLICY, deliver_policy, "all")
-            .reported_as("deliver_from")
-            .immutable(),
-        Setting::text("ack_policy", "explicit", "none").immutable(),
-        Setting::text("replay_policy", "instant", "instant").immutable(),
-        Setting::filters("filter_subjects", &normalise(spec.filters.clone()))
-            .reported_as("filters"),
-        Setting::unset("backoff"),
-        Setting::duration("ack_wait", positive("ack_wait", consumer_config.ack_wait.as_nanos())?),
-        Setting::limit("max_deliver", max_deliver),
-        Setting::limit("max_ack_pending", Some(max_ack_pending)),
-        Setting::flag("flow_control", false),
-        Setting::duration("idle_heartbeat", 0),
-        Setting::flag("headers_only", false),
-        Setting::unset("rate_limit_bps"),
-        Setting::unset("sample_freq"),
-        Setting::duration(INACTIVE_THRESHOLD, 0),
-        Setting::flag("mem_storage", false),
-        Setting::count("num_replicas", 0, 0),
+        Desired::text(Setting::DeliverFrom, deliver_policy, "all").immutable(),
+        Desired::text(Setting::AckPolicy, "explicit", "none").immutable(),
+        Desired::text(Setting::ReplayPolicy, "instant", "instant").immutable(),
+        Desired::filters(Setting::Filters, &normalise(spec.filters.clone())),
+        Desired::unset(Setting::Backoff),
+        Desired::duration(
+            Setting::AckWait,
+            positive("ack_wait", consumer_config.ack_wait.as_nanos())?,
+        ),
+        Desired::limit(Setting::MaxDeliver, max_deliver),
+        Desired::limit(Setting::MaxAckPending, Some(max_ack_pending)),
+        Desired::flag(Setting::FlowControl, false),
+        Desired::duration(Setting::IdleHeartbeat, 0),
+        Desired::flag(Setting::HeadersOnly, false),
+        Desired::unset(Setting::RateLimit),
+        Desired::unset(Setting::SampleFrequency),
+        Desired::duration(Setting::InactiveThreshold, 0),
+        Desired::flag(Setting::MemoryStorage, false),
+        Desired::count(Setting::ConsumerReplicas, 0, 0),
     ]);
     Ok(settings)
 }
 
-fn push(spec: &ConsumerSpec) -> Vec<Setting> {
+fn push(spec: &ConsumerSpec) -> Vec<Desired> {
     let subject = DeliverySubject::new(spec.reference.clone()).to_subject();
     let group = if spec.config.shared { spec.reference.consumer.as_str() } else { "" };
     vec![
-        Setting::text(DELIVER_SUBJECT, subject.as_str(), ""),
-        Setting::text(DELIVER_GROUP, group, "").reported_as("shared"),
+        Desired::text(Setting::DeliverSubject, subject.as_str(), ""),
+        Desired::text(Setting::Shared, group, ""),
     ]
 }
 
-fn pull(spec: &ConsumerSpec) -> Vec<Setting> {
+fn pull(spec: &ConsumerSpec) -> Vec<Desired> {
     vec![
-        Setting::text(DELIVER_SUBJECT, "", "").immutable(),
-        Setting::new("ordered", Kind::Ordered, spec.config.ordered.into(), false.into()),
+        Desired::text(Setting::DeliverSubject, "", "").immutable(),
+        Desired::new(Setting::Ordered, Kind::Ordered, spec.config.ordered.into(), false.into()),
         // These limits would make the server refuse a subscriber's pulls.
-        Setting::unset("max_batch"),
-        Setting::unset("max_expires"),
-        Setting::unset(MAX_BYTES),
+        Desired::unset(Setting::MaxPullBatch),
+        Desired::unset(Setting::MaxPullExpiry),
+        Desired::unset(Setting::MaxPullBytes),
     ]
 }
 
@@ -216,11 +224,8 @@ fn invalid(resource: &str, detail: String) -> TransportError {
 }
 
 /// The desired value of one setting.
-pub(super) struct Setting {
-    /// The name in the server's configuration.
-    pub(super) key: &'static str,
-    /// The name in a [`Drift`].
-    field: &'static str,
+pub(super) struct Desired {
+    pub(super) setting: Setting,
     kind: Kind,
     /// Drift is reported but never fixed: the server cannot change the setting without data loss.
     pub(super) immutable: bool,
@@ -246,43 +251,39 @@ enum Kind {
     Ordered,
 }
 
-impl Setting {
-    fn new(key: &'static str, kind: Kind, desired: Value, default: Value) -> Self {
-        Self { key, field: key, kind, immutable: false, desired, default }
+impl Desired {
+    fn new(setting: Setting, kind: Kind, desired: Value, default: Value) -> Self {
+        Self { setting, kind, immutable: false, desired, default }
     }
 
-    fn flag(key: &'static str, desired: bool) -> Self {
-        Self::new(key, Kind::Flag, desired.into(), false.into())
+    fn flag(setting: Setting, desired: bool) -> Self {
+        Self::new(setting, Kind::Flag, desired.into(), false.into())
     }
 
-    fn limit(key: &'static str, desired: Option<i64>) -> Self {
-        Self::new(key, Kind::Limit, desired.unwrap_or(-1).into(), (-1).into())
+    fn limit(setting: Setting, desired: Option<i64>) -> Self {
+        Self::new(setting, Kind::Limit, desired.unwrap_or(-1).into(), (-1).into())
     }
 
-    fn count(key: &'static str, desired: u8, default: u8) -> Self {
-        Self::new(key, Kind::Count, desired.into(), default.into())
+    fn count(setting: Setting, desired: u8, default: u8) -> Self {
+        Self::new(setting, Kind::Count, desired.into(), default.into())
     }
 
-    fn duration(key: &'static str, nanoseconds: i64) -> Self {
-        Self::new(key, Kind::Nanoseconds, nanoseconds.into(), 0.into())
+    fn duration(setting: Setting, nanoseconds: i64) -> Self {
+        Self::new(setting, Kind::Nanoseconds, nanoseconds.into(), 0.into())
     }
 
-    fn text(key: &'static str, desired: &str, default: &str) -> Self {
-        Self::new(key, Kind::Text, desired.into(), default.into())
+    fn text(setting: Setting, desired: &str, default: &str) -> Self {
+        Self::new(setting, Kind::Text, desired.into(), default.into())
     }
 
-    fn filters(key: &'static str, desired: &[Filter]) -> Self {
+    fn filters(setting: Setting, desired: &[Filter]) -> Self {
         let mut desired: Vec<_> = desired.iter().map(Filter::as_str).collect();
         desired.sort_unstable();
-        Self::new(key, Kind::Set, desired.into(), Value::Array(Vec::new()))
+        Self::new(setting, Kind::Set, desired.into(), Value::Array(Vec::new()))
     }
 
-    fn unset(key: &'static str) -> Self {
-        Self::new(key, Kind::Unset, Value::Null, Value::Null)
-    }
-
-    fn reported_as(self, field: &'static str) -> Self {
-        Self { field, ..self }
+    fn unset(setting: Setting) -> Self {
+        Self::new(setting, Kind::Unset, Value::Null, Value::Null)
     }
 
     fn immutable(self) -> Self {
@@ -293,9 +294,10 @@ impl Setting {
         self.desired.as_u64().unwrap_or(u64::MAX)
     }
 
-    /// Returns whether applying this setting would lower the limit in `config`.
-    pub(super) fn lowers(&self, config: &Config) -> bool {
-        self.actual(config).as_u64().unwrap_or(u64::MAX) > self.desired_limit()
+    /// Returns whether this is `limit`, and applying it would lower its value in `config`.
+    pub(super) fn lowers(&self, limit: Setting, config: &Config) -> bool {
+        self.setting == limit
+            && self.actual(config).as_u64().unwrap_or(u64::MAX) > self.desired_limit()
     }
 
     pub(super) fn matches(&self, config: &Config) -> bool {
@@ -310,16 +312,16 @@ impl Setting {
                 config.extend((self.desired == true).then(|| (key.to_owned(), value)));
             }
         } else if self.desired == self.default {
-            config.remove(self.key);
+            config.remove(key(self.setting));
         } else {
-            config.insert(self.key.to_owned(), self.desired.clone());
+            config.insert(key(self.setting).to_owned(), self.desired.clone());
         }
     }
 
-    pub(super) fn drift(&self, resource: &str, before: &Config, after: &Config) -> Drift {
+    pub(super) fn drift(&self, resource: Resource, before: &Config, after: &Config) -> Drift {
         Drift {
-            object: resource.to_owned(),
-            field: self.field,
+            resource,
+            setting: self.setting,
             expected: self.display(&self.desired),
             found: self.display(&self.actual(before)),
             reconciled: self.matches(after),
@@ -328,7 +330,7 @@ impl Setting {
 
     /// Returns the value in `config`, normalized for comparison.
     fn actual(&self, config: &Config) -> Value {
-        match (self.kind, config.get(self.key).unwrap_or(&Value::Null)) {
+        match (self.kind, config.get(key(self.setting)).unwrap_or(&Value::Null)) {
             (Kind::Ordered, _) if config.contains_key("priority_groups") => {
                 let is_expected =
                     priority_group().iter().all(|(key, value)| config.get(*key) == Some(value));
@@ -355,12 +357,12 @@ impl Setting {
         match (self.kind, value) {
             (Kind::Limit, value) if value.as_i64() == Some(-1) => "no limit".to_owned(),
             (Kind::Nanoseconds, Value::Number(number)) => match number.as_u64() {
-                Some(0) => "none".to_owned(),
+                Some(0) => Drift::UNSET.to_owned(),
                 Some(nanos) => format!("{:?}", Duration::from_nanos(nanos)),
                 None => number.to_string(),
             },
             (_, Value::Bool(_) | Value::Number(_)) => value.to_string(),
-            (_, value) if is_empty(value) => "none".to_owned(),
+            (_, value) if is_empty(value) => Drift::UNSET.to_owned(),
             (Kind::Set, Value::Array(values)) => {
                 values.iter().map(|v| v.as_str().unwrap_or("?")).collect::<Vec<_>>().join(", ")
             }

@@ -1,14 +1,15 @@
 //! Workarounds for the defects of servers before 2.15.0 (decision 13).
 
 use futures_util::future::try_join_all;
-use mesh_core::port::{Administration as _, Position, TransportError};
+use mesh_core::port::{LogAdministration as _, Position, TransportError};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::StreamName;
 use mesh_transport_util::NatsVersion;
 
+use super::Admin;
 use super::api::{ConsumerInfo, Requester};
+use super::log::ack_floor;
 use super::settings::Config;
-use super::{Admin, ack_floor};
 
 /// The number of deletions in flight at a time.
 const CONCURRENT_DELETIONS: u64 = 16;

@@ -115,7 +115,7 @@ impl<'a> Cursor<'a> {
     pub async fn remove(&mut self) -> Result<(), ScanError> {
         match &mut self.source {
             Source::Log(log) => {
-                self.controller.administration()?.delete(STREAM, log.current).await?;
+                self.controller.require_log()?.delete(STREAM, log.current).await?;
             }
             Source::Queue(queue) => {
                 if let Some(delivery) = queue.held.pop() {
@@ -192,7 +192,7 @@ impl Log {
         };
         let Some(from) = from.filter(|from| *from <= self.last) else { return Ok(None) };
         let position = Position::Next { from, filter: None };
-        let stored = controller.administration()?.read(STREAM, position).await?;
+        let stored = controller.require_log()?.read(STREAM, position).await?;
         Ok(stored.filter(|stored| stored.sequence <= self.last).map(|stored| {
             self.current = stored.sequence;
             (stored.sequence.to_string(), stored.message)

@@ -19,7 +19,7 @@ use mesh_core::event::EVENT_ID;
 use mesh_core::event::EventPattern;
 use mesh_core::message::{HeaderValue, Message, PublishId, names};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{AppendOptions, Capability, Connection, DriftMode, Resource, TransportError};
+use mesh_core::port::{AppendOptions, Capability, Connection, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
@@ -277,7 +277,7 @@ pub async fn replay(
             }
         };
         let consumer = &spec.reference.consumer;
-        if spec.legacy && !controller.transport().capabilities().has(Capability::Sequences) {
+        if spec.legacy && controller.log().is_none() {
             visit(entry, Err(Refusal::Legacy(consumer.clone())));
             continue;
         }
@@ -329,8 +329,8 @@ async fn route(
     if admin.inspect_consumer(&spec.reference).await?.is_none() {
         return Ok(false);
     }
-    if controller.transport().capabilities().has(Capability::Sequences) {
-        let floors = admin.ack_floors(StreamName::Events).await?;
+    if let Some(log) = controller.log() {
+        let floors = log.ack_floors(StreamName::Events).await?;
         let consumer = Resource::Consumer(spec.reference.clone());
         let floor = floors.iter().find(|floor| floor.consumer == consumer);
         return Ok(floor.is_some_and(|floor| floor.filters.iter().any(|f| f.matches(subject))));
@@ -343,6 +343,6 @@ async fn route(
         return Ok(false);
     };
     let empty = StreamName::ALL.into_iter().fold(Topology::new(), Topology::without_stream);
-    admin.assert(&empty.with_stream(events.clone()).with_consumer(spec), DriftMode::Report).await?;
+    admin.assert(&empty.with_stream(events.clone()).with_consumer(spec)).await?;
     Ok(true)
 }

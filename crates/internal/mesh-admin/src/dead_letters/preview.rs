@@ -115,7 +115,7 @@ pub async fn page(
     let mut cursor = Cursor::open(controller, &lookup).await?;
     cursor.seek(after);
     // A queue is always read to its end. RabbitMQ would put a part of it back behind the rest.
-    let can_stop = controller.transport().capabilities().has(Capability::Sequences);
+    let can_stop = controller.log().is_some();
     let deadline = controller.clock().monotonic() + TIME_LIMIT;
     let mut page = Page::default();
     let mut bytes = 0;

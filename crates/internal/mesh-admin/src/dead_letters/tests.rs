@@ -44,7 +44,7 @@ fn with_event(letter: &DeadLetter) -> Message {
 async fn start(topology: &Topology, letters: impl IntoIterator<Item = Message>) -> Connection {
     let broker = InMemoryDurableBroker::builder(Arc::new(SystemClock::new())).build();
     let controller = broker.connect(fixtures::controller(), Permissions::allow_all()).unwrap();
-    controller.administration().unwrap().assert(topology, DriftMode::Report).await.unwrap();
+    controller.administration().unwrap().assert(topology).await.unwrap();
     for letter in letters.into_iter().chain([message("mesh.events.dead", "?")]) {
         controller.streams().unwrap().append(letter, AppendOptions::default()).await.unwrap();
     }
@@ -168,7 +168,7 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
     ];
     assert_eq!(results, expected);
     assert_eq!(ids(&controller, &all).await, "2345678");
-    let admin = controller.administration().unwrap();
+    let admin = controller.log().unwrap();
     let read = async |sequence| admin.read(StreamName::Events, Position::Sequence(sequence)).await;
     let replayed = read(1).await.unwrap().unwrap().message;
     assert_eq!(replayed.subject().as_str(), "mesh.replay.n1_stock.shop.placed");

@@ -1,6 +1,10 @@
 //! The fence that stops EVENTS from accepting new events until a cutover switches to it.
 
-use mesh_core::port::{Administration, Drift, ErrorKind, Operation, TransportError};
+use std::collections::BTreeSet;
+
+use mesh_core::port::{
+    Drift, ErrorKind, LogAdministration, Operation, Resource, Setting, TransportError,
+};
 use mesh_core::topology::{StreamName, Topology};
 
 use super::plan::streams_only;
@@ -14,12 +18,14 @@ const EVENT_SUBJECTS: &str = "mesh.events.*.>";
 /// # Errors
 /// `NotFound` if EVENTS does not exist, and `Broker` if the broker rejects the update.
 pub async fn set_events_fenced(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     topology: &Topology,
     fenced: bool,
 ) -> Result<(), TransportError> {
     let events = events_stream(topology, fenced);
-    let Some(drift) = subject_drift(admin, &events).await? else { return Ok(()) };
+    admin.inspect(StreamName::Events).await?.ok_or_else(|| error(ErrorKind::NotFound))?;
+    let drift = admin.compare(&events).await?.into_iter().find(is_events_subjects);
+    let Some(drift) = drift else { return Ok(()) };
     let after = admin.reconcile(&events, &[drift]).await?;
     match after.iter().find(|drift| is_events_subjects(drift) && !drift.reconciled) {
         None => Ok(()),
@@ -33,14 +39,18 @@ pub async fn set_events_fenced(
 /// # Errors
 /// `NotFound` if EVENTS does not exist.
 pub async fn events_fenced(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     topology: &Topology,
 ) -> Result<bool, TransportError> {
-    Ok(subject_drift(admin, &events_stream(topology, true)).await?.is_none())
+    let settings = admin.settings(StreamName::Events).await?;
+    let found = settings.ok_or_else(|| error(ErrorKind::NotFound))?.subjects;
+    let fenced = events_stream(topology, true);
+    let expected = fenced.streams().iter().flat_map(|events| &events.subjects);
+    Ok(BTreeSet::from_iter(&found) == expected.collect())
 }
 
 pub(super) fn is_events_subjects(drift: &Drift) -> bool {
-    drift.object == StreamName::Events.as_str() && drift.field == "subjects"
+    drift.is(&Resource::Stream(StreamName::Events), Setting::Subjects)
 }
 
 /// Returns a topology that has only EVENTS.
@@ -50,14 +60,6 @@ fn events_stream(topology: &Topology, fenced: bool) -> Topology {
         events.subjects.retain(|filter| filter.as_str() != EVENT_SUBJECTS);
     }
     streams_only(&events)
-}
-
-async fn subject_drift(
-    admin: &dyn Administration,
-    events: &Topology,
-) -> Result<Option<Drift>, TransportError> {
-    admin.inspect(StreamName::Events).await?.ok_or_else(|| error(ErrorKind::NotFound))?;
-    Ok(admin.reconcile(events, &[]).await?.into_iter().find(is_events_subjects))
 }
 
 fn error(kind: ErrorKind) -> TransportError {

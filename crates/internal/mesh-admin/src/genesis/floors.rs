@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckFloor, Administration, Clock, ErrorKind, Operation, Position, Resource, TransportError,
+    AckFloor, Clock, ErrorKind, LogAdministration, Operation, Position, Resource, TransportError,
 };
 use mesh_core::subject::Filter;
 use mesh_core::time::Timestamp;
@@ -45,7 +45,7 @@ impl FloorFile {
     /// Reads the records that apply to `events`.
     pub(crate) async fn read(
         &self,
-        admin: &dyn Administration,
+        admin: &dyn LogAdministration,
         events: &Log,
     ) -> Result<Floors, TransportError> {
         let empty = Floors::new(events.created);
@@ -226,6 +226,7 @@ impl Floors {
                 in_flight: 0,
                 retrying: false,
                 ordered: false,
+                max_ack_pending: None,
             }
         }));
         listed
@@ -250,7 +251,7 @@ pub(crate) fn consumer_name(floor: &AckFloor) -> Option<&ConsumerName> {
 /// # Errors
 /// Fails if EVENTS cannot be read.
 pub async fn oldest_unsettled(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     floor: &AckFloor,
 ) -> Result<Option<Unsettled>, TransportError> {
     first_match(admin, &floor.filters, floor.sequence.saturating_add(1)).await
@@ -258,7 +259,7 @@ pub async fn oldest_unsettled(
 
 /// Returns the first stored event at or after the sequence number `from` that matches a filter.
 pub(super) async fn first_match(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     filters: &[Filter],
     from: u64,
 ) -> Result<Option<Unsettled>, TransportError> {
@@ -275,7 +276,7 @@ pub(super) async fn first_match(
 
 /// Returns the floor of a consumer that starts with the first event stored at or after `time`.
 pub(crate) async fn floor_at(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     events: &Log,
     time: Timestamp,
 ) -> Result<u64, TransportError> {
@@ -308,7 +309,7 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) async fn inspect(
-        admin: &dyn Administration,
+        admin: &dyn LogAdministration,
         stream: StreamName,
     ) -> Result<Self, TransportError> {
         let error =

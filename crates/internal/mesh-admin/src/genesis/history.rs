@@ -47,7 +47,7 @@ pub(super) async fn find_trimmed(
     if starts.is_empty() || missing.contains(&Resource::Stream(StreamName::Events)) {
         return Ok(Vec::new());
     }
-    let admin = &**connection.administration()?;
+    let admin = &**connection.require_log()?;
     let events = Log::inspect(admin, StreamName::Events).await?;
     if events.messages == events.last {
         return Ok(Vec::new());

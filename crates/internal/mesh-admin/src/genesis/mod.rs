@@ -1,7 +1,7 @@
 //! Creation, reconciliation and inspection of a mesh's streams and consumers on any broker.
 //!
 //! [`Genesis`] creates the missing resources in an order that loses no message if it is
-//! interrupted, and reports drift according to each setting's [`DriftPolicy`]. [`Status`] is a
+//! interrupted, and reconciles the drift that is safe or has an [`Approval`]. [`Status`] is a
 //! read-only health report. A [`FloorFile`] lets genesis recreate a deleted event consumer where it
 //! left off.
 
@@ -16,6 +16,7 @@ mod fence;
 pub(crate) mod floors;
 mod history;
 mod plan;
+mod reading;
 mod replication;
 mod resources;
 mod run;
@@ -24,9 +25,7 @@ mod status;
 
 pub(crate) use alarm::Cause;
 pub use alarm::{Alarm, AlarmKind, Severity};
-pub use drift::{
-    Approval, ApprovalError, DriftPolicy, DriftReport, DriftStatus, ResourceKind, UsageMetric,
-};
+pub use drift::{Approval, ApprovalError, DriftReport, DriftStatus};
 pub use fence::{events_fenced, set_events_fenced};
 pub use floors::{FloorFile, Unsettled, event_consumers, oldest_unsettled};
 pub use history::TrimmedHistory;

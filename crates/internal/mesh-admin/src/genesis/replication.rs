@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mesh_core::port::{Administration, ReplicaGroup, Resource, TransportError};
+use mesh_core::port::{LogAdministration, ReplicaGroup, Resource, TransportError};
 use mesh_core::topology::Topology;
 use serde::{Deserialize, Serialize};
 
 use super::alarm::{Alarm, AlarmKind as Kind};
-use super::drift::DriftReport;
 
 /// The state of the replicas of all streams and consumers. Server names are untrusted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,20 +31,18 @@ impl Replication {
 
     /// Returns `None` if the broker is not a cluster or has no streams.
     pub(super) async fn inspect(
-        admin: &dyn Administration,
+        admin: &dyn LogAdministration,
         topology: &Topology,
-        drift: &[DriftReport],
     ) -> Result<Option<Self>, TransportError> {
         let mut replication = None::<Self>;
         for stream in topology.streams() {
             for group in admin.replica_groups(stream.name).await? {
                 replication.get_or_insert_default().add(group);
             }
-            let name = stream.name.as_str();
-            let drift = drift.iter().find(|it| it.object == name && it.field == "num_replicas");
-            let replicas = drift.and_then(|it| it.found.parse().ok()).unwrap_or(stream.replicas);
-            if let Some(replication) = replication.as_mut().filter(|_| replicas < 3) {
-                replication.unprotected.push(name.to_owned());
+            let Some(replication) = &mut replication else { continue };
+            let settings = admin.settings(stream.name).await?;
+            if settings.map_or(stream.replicas, |settings| settings.replicas) < 3 {
+                replication.unprotected.push(stream.name.to_string());
             }
         }
         Ok(replication)

@@ -6,14 +6,14 @@ use futures_util::{StreamExt as _, stream};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::event::EVENT_ID;
 use mesh_core::port::{
-    AckFloor, Administration, ErrorKind, Position, StoredMessage, TransportError,
+    AckFloor, Administration, Connection, ErrorKind, Position, StoredMessage, TransportError,
 };
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec};
 use serde::{Deserialize, Serialize};
 
 use super::floors::oldest_unsettled;
-use super::run::if_supported;
+use super::reading::Reading;
 use super::serde_text;
 
 pub(super) const CONCURRENT_REQUESTS: usize = 32;
@@ -44,6 +44,8 @@ pub struct StreamStatus {
     pub consumers: Option<u64>,
     /// The consumers as a percentage of the limit, unless the limit is one.
     pub consumers_percent: Option<u64>,
+    #[serde(skip)]
+    pub(super) is_unanswered: bool,
 }
 
 impl StreamStatus {
@@ -52,7 +54,8 @@ impl StreamStatus {
         spec: &StreamSpec,
         exists: bool,
     ) -> Result<Self, TransportError> {
-        let state = if_supported(admin.inspect(spec.name).await)?.flatten();
+        let reading = Reading::of(admin.inspect(spec.name).await)?;
+        let state = reading.found();
         let consumers = state.map(|state| state.consumers);
         Ok(Self {
             stream: spec.name,
@@ -65,6 +68,7 @@ impl StreamStatus {
             consumers_percent: consumers
                 .filter(|_| spec.max_consumers > 1)
                 .map(|count| percent(count, spec.max_consumers.into())),
+            is_unanswered: matches!(reading, Reading::Unanswered),
         })
     }
 }
@@ -101,32 +105,35 @@ pub struct ConsumerStatus {
     /// The subject and ID of that event, if it has been delivered. The ID is untrusted, so escape it
     /// for display.
     pub oldest_event: Option<String>,
+    #[serde(skip)]
+    pub(super) is_unanswered: bool,
 }
 
 impl ConsumerStatus {
     pub(super) async fn inspect(
-        admin: &dyn Administration,
+        controller: &Connection,
         consumer: &ConsumerRef,
         exists: bool,
         floor: Option<&AckFloor>,
         now: Timestamp,
     ) -> Result<Self, TransportError> {
-        let state = if exists {
-            if_supported(admin.inspect_consumer(consumer).await)?.flatten()
+        let reading = if exists {
+            Reading::of(controller.administration()?.inspect_consumer(consumer).await)?
         } else {
-            None
+            Reading::Missing
         };
-        let oldest = match floor.filter(|_| state.is_some_and(|state| state.backlog() > 0)) {
-            Some(floor) => oldest_unsettled(admin, floor).await?,
-            None => None,
-        };
-        let oldest_event =
-            match oldest.filter(|_| state.is_some_and(|state| state.in_flight > Some(0))) {
-                Some(event) => {
-                    admin.read(StreamName::Events, Position::Sequence(event.sequence)).await?
-                }
-                None => None,
-            };
+        let state = reading.found();
+        let mut oldest = None;
+        let mut oldest_event = None;
+        if let (Some(log), Some(floor), Some(state)) = (controller.log(), floor, state)
+            && state.backlog() > 0
+        {
+            oldest = oldest_unsettled(&**log, floor).await?;
+            if let Some(event) = oldest.filter(|_| state.in_flight > Some(0)) {
+                oldest_event =
+                    log.read(StreamName::Events, Position::Sequence(event.sequence)).await?;
+            }
+        }
         Ok(Self {
             oldest_event: oldest_event.map(|StoredMessage { message, .. }| {
                 let id = message.headers().value(EVENT_ID).unwrap_or("unknown");
@@ -144,6 +151,7 @@ impl ConsumerStatus {
             dead_letters: None,
             oldest_unsettled_seconds: oldest
                 .map(|event| now.saturating_since(event.time).as_secs()),
+            is_unanswered: matches!(reading, Reading::Unanswered),
         })
     }
 }
@@ -189,27 +197,29 @@ impl DeadLetters {
     }
 
     pub(super) async fn inspect(
-        admin: &dyn Administration,
+        controller: &Connection,
         ignore_before: Option<Timestamp>,
     ) -> Result<Self, TransportError> {
-        let state = if_supported(admin.inspect(StreamName::EventsDead).await)?.flatten();
+        let admin = &**controller.administration()?;
+        let state = Reading::of(admin.inspect(StreamName::EventsDead).await)?.found();
         let Some(state) = state else { return Ok(Self::default()) };
         let mut summary = Self { count: Some(state.messages), ..Self::default() };
-        let (Some(first), Some(last)) = (state.first_sequence, state.last_sequence) else {
+        let (Some(log), Some(first), Some(last)) =
+            (controller.log(), state.first_sequence, state.last_sequence)
+        else {
             let count = state.messages.max(queued_dead_letters(admin).await?);
             return Ok(Self { count: Some(count), new: count, ..summary });
         };
         let mut messages =
             stream::iter(first.max((last + 1).saturating_sub(MAX_DEAD_LETTERS))..=last)
-                .map(|sequence| admin.read(StreamName::EventsDead, Position::Sequence(sequence)))
+                .map(|sequence| log.read(StreamName::EventsDead, Position::Sequence(sequence)))
                 .buffered(CONCURRENT_REQUESTS);
         let mut groups = BTreeMap::new();
         let mut read = 0;
         while let Some(message) = messages.next().await {
-            let letter = match if_supported(message) {
-                Ok(None) => return Ok(summary),
-                Ok(Some(None)) => continue,
-                Ok(Some(Some(stored))) => DeadLetter::parse(&stored.message).ok(),
+            let letter = match message {
+                Ok(None) => continue,
+                Ok(Some(stored)) => DeadLetter::parse(&stored.message).ok(),
                 // The message exists but is not a valid mesh message.
                 Err(error) if error.kind() == ErrorKind::Broker => None,
                 Err(error) => return Err(error),
@@ -248,6 +258,6 @@ impl DeadLetters {
 async fn queued_dead_letters(admin: &dyn Administration) -> Result<u64, TransportError> {
     let Ok(reader) = "controller".parse() else { return Ok(0) };
     let queue = admin.inspect_consumer(&ConsumerRef::new(StreamName::EventsDead, reader)).await;
-    let queue = if_supported(queue)?.flatten();
+    let queue = Reading::of(queue)?.found();
     Ok(queue.map_or(0, |queue| queue.pending.max((queue.has_subscriber == Some(true)).into())))
 }

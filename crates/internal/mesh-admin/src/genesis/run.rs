@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::event::DeliverySettings;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    Administration, Capability, Connection, Drift, DriftMode, ErrorKind, Operation, Resource,
+    Administration, Capability, Connection, Drift, ErrorKind, Operation, Resource, Setting,
     TransportError,
 };
 use mesh_core::topology::{
@@ -21,6 +21,7 @@ use super::fence::is_events_subjects;
 use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers, floor_at};
 use super::history::{TrimmedHistory, find_trimmed};
 use super::plan::{CLOSED_MAX_BYTES, existing_part, resources, steps, streams_only};
+use super::reading::Reading;
 use super::resources::CONCURRENT_REQUESTS;
 use super::serde_text;
 
@@ -247,10 +248,10 @@ impl<'a> Genesis<'a> {
             report.unsupported.push(SkippedCheck::Drift);
         } else {
             let part = existing_part(topology, &existing);
-            let mut drift = admin.assert(&part, DriftMode::Report).await?;
+            let mut drift = admin.assert(&part).await?;
             drift.retain(|drift| !(opens_events && is_events_size(drift)));
             drift.retain(|drift| !(self.fenced && is_events_subjects(drift)));
-            let usage = Usage { admin, topology, now: connection.clock().now() };
+            let usage = Usage { controller: connection, topology };
             report.drift = self.handle_drift(&usage, &part, drift, mode).await?;
         }
 
@@ -287,7 +288,7 @@ impl<'a> Genesis<'a> {
                 }
                 step = resume(step, floors.as_ref());
             }
-            let result = admin.assert(&step, DriftMode::Report).await;
+            let result = admin.assert(&step).await;
             let new: Vec<_> = resources(&step).filter(|it| !existing.contains(it)).collect();
             for resource in new {
                 // A step that has failed may still have created some of its resources.
@@ -308,10 +309,12 @@ impl<'a> Genesis<'a> {
         admin: &dyn Administration,
         report: &mut Report,
     ) -> Result<BTreeSet<Resource>, TransportError> {
-        if let Some(listed) = if_supported(admin.list().await)? {
-            return Ok(listed.into_iter().collect());
+        match admin.list().await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                report.unsupported.push(SkippedCheck::Listing);
+            }
+            listed => return listed.map(BTreeSet::from_iter),
         }
-        report.unsupported.push(SkippedCheck::Listing);
         // Each queue on a crashed node takes seconds to look up.
         let mut lookups = Vec::new();
         for resource in resources(self.topology) {
@@ -333,32 +336,28 @@ impl<'a> Genesis<'a> {
     ) -> Result<Vec<DriftReport>, GenesisError> {
         let mut reports = Vec::new();
         let mut updates = Vec::new();
-        for drift in drift {
-            let approves = |approval: &Approval| {
-                approval.object == drift.object && approval.field == drift.field
-            };
-            let report =
-                DriftReport::assess(&drift, self.approvals.iter().any(approves), usage).await;
+        for drift in &drift {
+            let approved = self.approvals.iter().any(|approval| approval.covers(drift));
+            let report = DriftReport::assess(drift, approved, usage).await;
             if mode == Mode::Reconcile && report.status == DriftStatus::Reconcilable {
-                updates.push(drift);
+                updates.push(drift.clone());
             }
             reports.push(report);
         }
         if !updates.is_empty() {
-            let after =
-                usage.admin.reconcile(existing, &updates).await.map_err(during("reconciling"))?;
-            for report in
-                reports.iter_mut().filter(|report| report.status == DriftStatus::Reconcilable)
-            {
-                report.record_update(&after);
+            let reconciling = usage.controller.administration()?.reconcile(existing, &updates);
+            let after = reconciling.await.map_err(during("reconciling"))?;
+            for (report, drift) in reports.iter_mut().zip(&drift) {
+                if report.status == DriftStatus::Reconcilable {
+                    report.record_update(drift, &after);
+                }
             }
         }
         Ok(reports)
     }
 
     pub(super) fn floor_file(&self, connection: &Connection) -> Option<&FloorFile> {
-        let has_floors = connection.transport().capabilities().has(Capability::Sequences);
-        self.floors.as_ref().filter(|_| has_floors)
+        connection.log().and(self.floors.as_ref())
     }
 
     /// Updates the floor file, if there is one. A consumer that is yet to be created is recorded
@@ -368,7 +367,7 @@ impl<'a> Genesis<'a> {
         connection: &Connection,
     ) -> Result<Option<Floors>, TransportError> {
         let Some(file) = self.floor_file(connection) else { return Ok(None) };
-        let admin = &**connection.administration()?;
+        let admin = &**connection.require_log()?;
         let lock = file.lock(&**connection.clock()).await?;
         let events = Log::inspect(admin, StreamName::Events).await?;
         let mut floors = file.read(admin, &events).await?;
@@ -427,9 +426,10 @@ impl<'a> Genesis<'a> {
         if let Some(file) = self.floor_file(connection)
             && consumer.stream == StreamName::Events
         {
+            let log = &**connection.require_log()?;
             let lock = file.lock(&**connection.clock()).await?;
-            let events = Log::inspect(admin, StreamName::Events).await?;
-            let mut floors = file.read(admin, &events).await?;
+            let events = Log::inspect(log, StreamName::Events).await?;
+            let mut floors = file.read(log, &events).await?;
             floors.consumers.remove(&consumer.consumer);
             lock.write(&floors)?;
         }
@@ -439,7 +439,7 @@ impl<'a> Genesis<'a> {
     /// Raises the size of EVENTS to its configured value.
     async fn open_events(&self, admin: &dyn Administration) -> Result<(), TransportError> {
         let events = streams_only(self.topology.stream(StreamName::Events));
-        let mut drift = admin.assert(&events, DriftMode::Report).await?;
+        let mut drift = admin.assert(&events).await?;
         drift.retain(is_events_size);
         let after = admin.reconcile(&events, &drift).await?;
         match after.iter().find(|drift| is_events_size(drift) && !drift.reconciled) {
@@ -488,31 +488,19 @@ fn resume(step: Topology, floors: Option<&Floors>) -> Topology {
 }
 
 fn is_events_size(drift: &Drift) -> bool {
-    drift.object == StreamName::Events.as_str() && drift.field == "max_bytes"
+    drift.is(&Resource::Stream(StreamName::Events), Setting::MaxBytes)
 }
 
-/// Returns `None` for what the broker cannot show: it lacks the feature, or a queue's node is down.
-pub(super) fn if_supported<T>(
-    result: Result<T, TransportError>,
-) -> Result<Option<T>, TransportError> {
-    match result {
-        Err(error) if matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Unavailable) => {
-            Ok(None)
-        }
-        result => result.map(Some),
-    }
-}
-
+/// A resource that cannot be inspected either exists, or is not needed on this broker.
 async fn exists(admin: &dyn Administration, resource: &Resource) -> Result<bool, TransportError> {
     let found = match resource {
-        Resource::Stream(stream) => admin.inspect(*stream).await.map(|state| state.is_some()),
+        Resource::Stream(stream) => admin.inspect(*stream).await.map(|state| state.map(drop)),
         Resource::Consumer(consumer) => {
-            admin.inspect_consumer(consumer).await.map(|state| state.is_some())
+            admin.inspect_consumer(consumer).await.map(|state| state.map(drop))
         }
-        Resource::Other(_) => Ok(false),
+        Resource::Other(_) => Ok(None),
     };
-    // A resource that cannot be inspected either exists or is not needed on this broker.
-    Ok(if_supported(found)?.unwrap_or(true))
+    Ok(!matches!(Reading::of(found)?, Reading::Missing))
 }
 
 /// How [`Genesis::retire`] treats a consumer that is still in use.

@@ -16,7 +16,7 @@ use super::alarms::progress::Progress;
 use super::alarms::{capacity, dead_letters};
 use super::replication::Replication;
 use super::resources::{CONCURRENT_REQUESTS, ConsumerStatus, DeadLetters, StreamStatus};
-use super::run::{Genesis, GenesisError, Mode, Report, if_supported};
+use super::run::{Genesis, GenesisError, Mode, Report};
 
 /// How often a consumer is read to find out whether it is retrying, and the pause in between.
 const RETRY_READINGS: u32 = 4;
@@ -66,13 +66,12 @@ impl Status {
                 let exists = !missing.contains(&Resource::Stream(spec.name));
                 streams.push(StreamStatus::inspect(admin, spec, exists).await?);
             }
-            let dead_letters = DeadLetters::inspect(admin, ignore_dead_letters_before).await?;
+            let dead_letters = DeadLetters::inspect(connection, ignore_dead_letters_before).await?;
             let has_events =
                 streams.iter().any(|stream| stream.stream == StreamName::Events && stream.exists);
-            let listed = if has_events {
-                if_supported(admin.ack_floors(StreamName::Events).await)?
-            } else {
-                None
+            let listed = match connection.log() {
+                Some(log) if has_events => Some(log.ack_floors(StreamName::Events).await?),
+                _ => None,
             };
             let floors: BTreeMap<&Resource, &AckFloor> =
                 listed.iter().flatten().map(|floor| (&floor.consumer, floor)).collect();
@@ -82,7 +81,13 @@ impl Status {
                 let resource = Resource::Consumer(spec.reference.clone());
                 let exists = !missing.contains(&resource);
                 let floor = floors.get(&resource).copied();
-                requests.push(ConsumerStatus::inspect(admin, &spec.reference, exists, floor, now));
+                requests.push(ConsumerStatus::inspect(
+                    connection,
+                    &spec.reference,
+                    exists,
+                    floor,
+                    now,
+                ));
             }
             let mut consumers: Vec<ConsumerStatus> =
                 stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await?;
@@ -93,7 +98,10 @@ impl Status {
             let mut alarms: Vec<Alarm> = report.missing.iter().map(Alarm::missing).collect();
             alarms.extend(unanswered_queues(&streams, &consumers));
             alarms.extend(lost_subscribers(admin, genesis.topology, &consumers).await?);
-            let replication = Replication::inspect(admin, genesis.topology, &report.drift).await?;
+            let replication = match connection.log() {
+                Some(log) => Replication::inspect(&**log, genesis.topology).await?,
+                None => None,
+            };
             alarms.extend(replication.iter().flat_map(Replication::alarms));
             alarms.extend(streams.iter().filter_map(capacity::stream_usage));
             let max_age = genesis.topology.stream(StreamName::Events).and_then(|spec| spec.max_age);
@@ -102,7 +110,9 @@ impl Status {
             if let Some(listed) = listed {
                 alarms.extend(capacity::trimming(genesis, connection, listed).await?);
             }
-            alarms.extend(dead_letters::waiting_records(admin, &dead_letters, now).await?);
+            if let Some(log) = connection.log() {
+                alarms.extend(dead_letters::waiting_records(&**log, &dead_letters, now).await?);
+            }
             alarms.extend(dead_letters::new_letters(&dead_letters));
             alarms.extend(dead_letters::exchanges(admin, genesis.topology, &mut report).await?);
             alarms.extend(report.drift.iter().map(Alarm::drift));
@@ -147,7 +157,7 @@ async fn check_progress(
             break;
         }
         connection.clock().sleep(RETRY_READING_INTERVAL).await;
-        let floors = connection.administration()?.ack_floors(StreamName::Events).await?;
+        let floors = connection.require_log()?.ack_floors(StreamName::Events).await?;
         let retrying =
             BTreeSet::from_iter(floors.into_iter().filter(|it| it.retrying).map(|it| it.consumer));
         for progress in &mut all {
@@ -193,18 +203,28 @@ async fn lost_subscribers(
     Ok(lost.into_iter().flatten().map(alarm).collect())
 }
 
-/// Reports the AMQP queues that exist, but whose length is unknown. No event in them is delivered.
+/// Reports the AMQP queues that exist, but whose length is unknown. No message in them is delivered.
 fn unanswered_queues(streams: &[StreamStatus], consumers: &[ConsumerStatus]) -> Vec<Alarm> {
-    let events = consumers.iter().filter(|it| it.consumer.stream == StreamName::Events);
-    let events = events.filter(|it| it.exists && it.pending.is_none());
-    let dead = streams.iter().filter(|it| it.stream == StreamName::EventsDead);
-    let dead = dead.filter(|it| it.exists && it.messages.is_none());
-    let events = events.map(|it| (it.consumer.amqp_queues().concat(), it.consumer.display_name()));
-    let dead = dead.map(|it| ("mesh.events.dead".to_owned(), it.stream.to_string()));
-    let alarm = |(queue, object): (String, String)| {
+    let alarm = |stream, queue: &str| {
         let message = format!("the queue {queue} does not answer, so its length is unknown");
-        let hint = format!("start its nodes, which `rabbitmq-queues quorum_status {queue}` lists");
-        Alarm::new(AlarmKind::Server, message, hint).about(object)
+        let hint = match stream {
+            StreamName::Events | StreamName::EventsDead => {
+                format!("start its nodes, which `rabbitmq-queues quorum_status {queue}` lists")
+            }
+            _ => "start the RabbitMQ nodes that `rabbitmqctl cluster_status` lists as not running"
+                .to_owned(),
+        };
+        Alarm::new(AlarmKind::Server, message, hint)
     };
-    events.chain(dead).map(alarm).collect()
+    let mut alarms = Vec::new();
+    for ConsumerStatus { consumer, .. } in consumers.iter().filter(|it| it.is_unanswered) {
+        let queue = consumer.amqp_queues().join(" or ");
+        alarms.push(alarm(consumer.stream, &queue).about(consumer.display_name()));
+    }
+    // The other streams consist of the queues of their consumers.
+    let dead = StreamName::EventsDead;
+    if streams.iter().any(|it| it.stream == dead && it.is_unanswered) {
+        alarms.push(alarm(dead, "mesh.events.dead").about(dead));
+    }
+    alarms
 }

@@ -26,9 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select};
-use mesh_core::port::{
-    AckFloor, Administration, Capability, Clock, Connection, ErrorKind, Operation, TransportError,
-};
+use mesh_core::port::{AckFloor, Clock, Connection, ErrorKind, LogAdministration, TransportError};
 use mesh_core::topology::{StreamName, Topology};
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
@@ -75,7 +73,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Maintenance {
     controller: Connection,
-    admin: Arc<dyn Administration>,
+    admin: Arc<dyn LogAdministration>,
     topology: Mutex<Arc<Topology>>,
     floors: Option<FloorFile>,
     interval: Duration,
@@ -92,14 +90,7 @@ impl Maintenance {
     /// Returns `Unsupported` if the connection is not a controller's, or if the broker has no
     /// sequence numbers. Such a broker, like RabbitMQ, needs no maintenance.
     pub fn new(controller: Connection, topology: Topology) -> Result<Self, TransportError> {
-        let admin = Arc::clone(controller.administration()?);
-        if !controller.transport().capabilities().has(Capability::Sequences) {
-            let detail = "this broker needs no maintenance: it moves dead letters and removes \
-                acknowledged events itself";
-            return Err(
-                TransportError::new(ErrorKind::Unsupported, Operation::Purge).with_detail(detail)
-            );
-        }
+        let admin = Arc::clone(controller.require_log()?);
         Ok(Self {
             controller,
             admin,

@@ -21,8 +21,8 @@ use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::name::{ConsumerName, InstanceName, ModuleName, NodeName};
 use mesh_core::port::{
-    AckFloor, Capability, Connection, Drift, DriftMode, ErrorKind, PublishOptions, Resource,
-    SubscribeOptions, Subscription, TransportError, timeout,
+    AckFloor, Connection, Drift, ErrorKind, PublishOptions, Resource, Setting, SubscribeOptions,
+    Subscription, TransportError, timeout,
 };
 use mesh_core::subject::{Filter, Subject, SubjectError, normalise};
 use mesh_core::time::Timestamp;
@@ -43,7 +43,7 @@ const CLUSTER_REPLICAS: u8 = 3;
 /// How often an update is tried. On a cluster, a concurrent one can overwrite it.
 const MAX_UPDATES: u32 = 10;
 /// The settings of a consumer that follow from `ordered`.
-const ORDERING_FIELDS: [&str; 2] = ["ordered", "ack_wait"];
+const ORDERING_SETTINGS: [Setting; 2] = [Setting::Ordered, Setting::AckWait];
 
 const EXPIRY_HINT: &str = "check for a policy with `expires` (docs/reference/brokers.md)";
 
@@ -55,7 +55,7 @@ pub enum Error {
     #[error(
         "{} belongs to another application: `{}` is {}, expected {}; use another NATS account or \
          virtual host",
-        .0.object, .0.field, .0.found, .0.expected
+        .0.resource, .0.setting, .0.found, .0.expected
     )]
     Foreign(Box<Drift>),
     /// The server's or the account's storage limit is too low for the streams.
@@ -68,9 +68,9 @@ pub enum Error {
     #[error(
         "{0} would delete unhandled messages when full; run `nats stream edit {0} --discard new`"
     )]
-    Discards(String),
+    Discards(Resource),
     /// The broker did not apply a change to the consumer.
-    #[error("the broker kept `{}` of {} at {}, expected {}", .0.field, .0.object, .0.found, .0.expected)]
+    #[error("the broker kept `{}` of {} at {}, expected {}", .0.setting, .0.resource, .0.found, .0.expected)]
     NotUpdated(Box<Drift>),
     /// The module has no consumer.
     #[error("{0} has no consumer on this broker")]
@@ -208,8 +208,8 @@ impl Registration {
     /// lose messages.
     pub async fn create(controller: &Connection, manifest: &ModuleManifest) -> Result<Self, Error> {
         let drift = check_ownership(controller).await?;
-        if let Some(drift) = drift.into_iter().find(|drift| drift.field == "discard") {
-            return Err(Error::Discards(drift.object));
+        if let Some(drift) = drift.into_iter().find(|drift| drift.setting == Setting::Discard) {
+            return Err(Error::Discards(drift.resource));
         }
         let spec = ConsumerSpec {
             config: manifest.delivery.consumer_config(),
@@ -223,16 +223,17 @@ impl Registration {
             consumer,
             position: None,
         };
-        let fields = [&["max_ack_pending"], registration.ordering_fields().await?].concat();
-        let mut kept = registration.assert(&fields).await?;
+        let settings =
+            [&[Setting::MaxAckPending], registration.ordering_settings().await?].concat();
+        let mut kept = registration.assert(&settings).await?;
         // Only now does the queue receive the events.
         registration.needs.extend(announce_bindings(controller, manifest).await?);
         // A stream has no limit of its own if the account's is lower.
-        kept.retain(|drift| drift.field != "max_consumers");
-        for Drift { object, field, expected, found, .. } in kept {
+        kept.retain(|drift| drift.setting != Setting::MaxConsumers);
+        for Drift { resource, setting, expected, found, .. } in kept {
             tracing::warn!(
-                object,
-                field,
+                object = resource.to_string(),
+                field = setting.as_str(),
                 found,
                 expected,
                 "keeping a setting that is not the default"
@@ -261,13 +262,13 @@ impl Registration {
     }
 
     /// Returns the ordering settings, unless they must stay as they are for an ordered replica.
-    async fn ordering_fields(&self) -> Result<&'static [&'static str], Error> {
-        let may_update = match self.consumer.as_ref().filter(|_| is_nats(&self.controller)) {
+    async fn ordering_settings(&self) -> Result<&'static [Setting], Error> {
+        let may_update = match self.controller.log().and(self.consumer.as_ref()) {
             Some(spec) if spec.config.ordered => true,
             Some(_) => !Need::Ordering.is_announced(&self.controller, &self.module).await?,
             None => false,
         };
-        Ok(if may_update { &ORDERING_FIELDS } else { &[] })
+        Ok(if may_update { &ORDERING_SETTINGS } else { &[] })
     }
 
     async fn keep_asserting(&mut self) {
@@ -281,8 +282,8 @@ impl Registration {
         ) {
             self.warn_if_deleted().await;
             // Other settings are left alone, or two versions of a service would keep changing them.
-            let result = match self.ordering_fields().await {
-                Ok(fields) => self.assert(fields).await,
+            let result = match self.ordering_settings().await {
+                Ok(settings) => self.assert(settings).await,
                 Err(error) => Err(error),
             };
             if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
@@ -294,7 +295,7 @@ impl Registration {
 
     /// RabbitMQ drops an event that has no queue, so restoring the queue does not repair the loss.
     async fn warn_if_deleted(&self) {
-        let Some(spec) = self.consumer.as_ref().filter(|_| !is_nats(&self.controller)) else {
+        let Some(spec) = self.consumer.as_ref().filter(|_| self.controller.log().is_none()) else {
             return;
         };
         let Ok(admin) = self.controller.administration() else { return };
@@ -306,17 +307,16 @@ impl Registration {
         }
     }
 
-    /// Creates what is missing, updates the consumer's `fields`, and returns the drift that it keeps.
-    async fn assert(&mut self, fields: &[&str]) -> Result<Vec<Drift>, Error> {
+    /// Creates what is missing, updates the consumer's `settings`, and returns the drift that it keeps.
+    async fn assert(&mut self, settings: &[Setting]) -> Result<Vec<Drift>, Error> {
         let controller = &self.controller;
-        let admin = controller.administration()?;
-        if !is_nats(controller) {
+        let Some(admin) = controller.log() else {
             // Declaring a queue only ever adds bindings.
             let topology = streams(controller).with_consumers(self.consumer.clone());
-            return Ok(admin.assert(&topology, DriftMode::Report).await?);
-        }
+            return Ok(controller.administration()?.assert(&topology).await?);
+        };
 
-        let drift = admin.assert(&streams(controller), DriftMode::Report).await;
+        let drift = admin.assert(&streams(controller)).await;
         let drift = drift.map_err(|error| match error.kind() {
             ErrorKind::Full => Error::Storage(error),
             _ => error.into(),
@@ -330,23 +330,23 @@ impl Registration {
             Some(_) => 0,
         });
         let add = |existing: &[Filter]| [existing, &spec.filters].concat();
-        if let Some(floor) = update_consumer(controller, &spec, fields, add).await? {
+        if let Some(floor) = update_consumer(controller, &spec, settings, add).await? {
             self.position = Some((events.created, floor.sequence));
         }
         Ok(drift)
     }
 }
 
-/// Creates a NATS consumer, or updates its filters and `fields`. `change` maps the existing filters
+/// Creates a NATS consumer, or updates its filters and `settings`. `change` maps the existing filters
 /// to the new ones.
 async fn update_consumer(
     controller: &Connection,
     spec: &ConsumerSpec,
-    fields: &[&str],
+    settings: &[Setting],
     change: impl Fn(&[Filter]) -> Vec<Filter> + Send,
 ) -> Result<Option<AckFloor>, Error> {
     let admin = controller.administration()?;
-    let name = spec.reference.to_string();
+    let consumer = Resource::Consumer(spec.reference.clone());
     let filters_of = |floor: &Option<AckFloor>| floor.as_ref().map(|floor| floor.filters.clone());
     let mut floor = find_floor(controller, &spec.reference).await?;
     let mut updates = 0;
@@ -354,9 +354,10 @@ async fn update_consumer(
         let existing = filters_of(&floor);
         let filters = normalise(change(existing.as_deref().unwrap_or_default()));
         let topology = streams(controller).with_consumer(ConsumerSpec { filters, ..spec.clone() });
-        let mut drift = admin.assert(&topology, DriftMode::Report).await?;
+        let mut drift = admin.assert(&topology).await?;
         drift.retain(|it| {
-            it.object == name && (it.field == "filters" || fields.contains(&it.field))
+            it.resource == consumer
+                && (it.setting == Setting::Filters || settings.contains(&it.setting))
         });
         if drift.is_empty() && existing.is_some() {
             return Ok(floor);
@@ -403,8 +404,10 @@ pub async fn topology(controller: &Connection) -> Result<Topology, Error> {
     let admin = controller.administration()?;
     let resources = admin.list().await?;
     let mut floors = Vec::new();
-    if is_nats(controller) && resources.contains(&Resource::Stream(StreamName::Events)) {
-        floors = admin.ack_floors(StreamName::Events).await?;
+    if let Some(log) = controller.log()
+        && resources.contains(&Resource::Stream(StreamName::Events))
+    {
+        floors = log.ack_floors(StreamName::Events).await?;
     }
     let mut consumers = Vec::new();
     for resource in &resources {
@@ -413,22 +416,15 @@ pub async fn topology(controller: &Connection) -> Result<Topology, Error> {
         else {
             continue;
         };
-        let filters = match floors.iter().find(|floor| floor.consumer == *resource) {
-            Some(floor) => floor.filters.clone(),
-            None => Topology::event_filters(&consumer.consumer, &[Filter::new("*.>")?])?,
+        let Some(floor) = floors.iter().find(|floor| floor.consumer == *resource) else {
+            let everything = Topology::event_filters(&consumer.consumer, &[Filter::new("*.>")?])?;
+            consumers.push(default_spec(consumer.clone(), everything));
+            continue;
         };
-        consumers.push(default_spec(consumer.clone(), filters));
-    }
-
-    // The port reports a consumer's settings only as differences from the expected ones.
-    let with_defaults = streams(controller).with_consumers(consumers.clone());
-    for drift in admin.reconcile(&with_defaults, &[]).await? {
-        let spec = consumers.iter_mut().find(|spec| spec.reference.to_string() == drift.object);
-        match (spec, drift.field, drift.found.parse()) {
-            (Some(spec), "ordered", _) => spec.config.ordered = true,
-            (Some(spec), "max_ack_pending", Ok(limit)) => spec.config.max_ack_pending = limit,
-            _ => {}
-        }
+        let mut spec = default_spec(consumer.clone(), floor.filters.clone());
+        spec.config.ordered = floor.ordered;
+        spec.config.max_ack_pending = floor.max_ack_pending.unwrap_or(spec.config.max_ack_pending);
+        consumers.push(spec);
     }
     Ok(streams(controller).with_consumers(consumers))
 }
@@ -462,7 +458,7 @@ pub async fn status_of(
     let unmanaged = std::mem::take(&mut status.genesis.unmanaged);
     status.genesis.unsupported.clear();
     status.alarms.iter_mut().for_each(Alarm::adapt_to_standalone);
-    if !is_nats(controller) {
+    if controller.log().is_none() {
         status.alarms.extend(unmanaged.iter().filter_map(|found| deleted_queue(&found.object)));
         status.alarms.extend(check_publishing(controller).await?);
     }
@@ -517,7 +513,7 @@ pub async fn remove_consumer(
         return if was_known { Ok(()) } else { Err(Error::NoConsumer(module.clone())) };
     };
     // A full RabbitMQ would block the probe, just when a backlog has to be removed.
-    let is_running = if is_nats(controller) {
+    let is_running = if controller.log().is_some() {
         Need::Consumer.is_announced(controller, module).await?
     } else {
         state.has_subscriber == Some(true)
@@ -559,7 +555,7 @@ pub async fn remove_pattern(
         }
     }
     let Some(floor) = find_floor(controller, &kept.reference).await? else {
-        admin.assert(&streams(controller).with_consumer(kept), DriftMode::Report).await?;
+        admin.assert(&streams(controller).with_consumer(kept)).await?;
         return Ok(admin.unbind(&removed).await?);
     };
 
@@ -585,8 +581,10 @@ pub async fn remove_pattern(
 /// Fails if one of the streams is another application's, because maintenance would trim it. Returns
 /// the settings in which the existing streams differ from the defaults.
 async fn check_ownership(controller: &Connection) -> Result<Vec<Drift>, Error> {
-    let drift = controller.administration()?.reconcile(&streams(controller), &[]).await?;
-    let is_foreign = |drift: &&Drift| ["subjects", "retention", "type"].contains(&drift.field);
+    let drift = controller.administration()?.compare(&streams(controller)).await?;
+    let is_foreign = |drift: &&Drift| {
+        matches!(drift.setting, Setting::Subjects | Setting::Retention | Setting::ExchangeType)
+    };
     match drift.iter().find(is_foreign) {
         Some(foreign) => Err(Error::Foreign(foreign.clone().into())),
         None => Ok(drift),
@@ -597,19 +595,13 @@ async fn check_ownership(controller: &Connection) -> Result<Vec<Drift>, Error> {
 fn streams(controller: &Connection) -> Topology {
     let control_plane = [StreamName::Control, StreamName::Nodes, StreamName::Builds];
     let topology = control_plane.into_iter().fold(Topology::new(), Topology::without_stream);
-    if !is_nats(controller) {
+    if controller.log().is_none() {
         topology.without_stream(StreamName::Advisories)
     } else if controller.transport().is_clustered() {
         topology.with_replicas(CLUSTER_REPLICAS)
     } else {
         topology
     }
-}
-
-/// Returns whether the broker is NATS, which unlike AMQP can list what each consumer receives.
-#[must_use]
-pub fn is_nats(controller: &Connection) -> bool {
-    controller.transport().capabilities().has(Capability::Sequences)
 }
 
 fn consumer_of(module: &ModuleName) -> ConsumerRef {
@@ -638,8 +630,6 @@ async fn find_floor(
     controller: &Connection,
     consumer: &ConsumerRef,
 ) -> Result<Option<AckFloor>, TransportError> {
-    if !is_nats(controller) {
-        return Ok(None);
-    }
-    controller.administration()?.ack_floor(consumer).await
+    let Some(log) = controller.log() else { return Ok(None) };
+    log.ack_floor(consumer).await
 }

@@ -6,12 +6,12 @@
 use futures_util::future::try_join_all;
 use mesh_core::event::EventPattern;
 use mesh_core::name::{EventName, ModuleName};
-use mesh_core::port::{Connection, Resource, Subscription};
+use mesh_core::port::{Connection, LogAdministration, Resource, Subscription};
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{StreamName, Topology};
 use mesh_manifest::ModuleManifest;
 
-use super::{Error, consumer_spec, find_floor, has_receiver, is_nats};
+use super::{Error, consumer_spec, has_receiver};
 
 /// Ends the name of the module that runs a bridge's outgoing routes.
 pub const BRIDGE_SUFFIX: &str = "-to-rabbitmq";
@@ -27,8 +27,8 @@ pub async fn first_unreceived<'a>(
     events: &'a [EventName],
     receiver: Option<&ModuleName>,
 ) -> Result<Option<&'a EventName>, Error> {
-    let received: Vec<bool> = if is_nats(controller) {
-        let filters = stored_filters(controller, receiver).await?;
+    let received: Vec<bool> = if let Some(log) = controller.log() {
+        let filters = stored_filters(&**log, receiver).await?;
         let is_received = |event| {
             let subject = Topology::events(format_args!("{emitter}.{event}")).to_string();
             Subject::new(subject).map(|subject| filters.iter().any(|it| it.matches(&subject)))
@@ -46,13 +46,13 @@ pub async fn first_unreceived<'a>(
 }
 
 async fn stored_filters(
-    controller: &Connection,
+    log: &dyn LogAdministration,
     receiver: Option<&ModuleName>,
 ) -> Result<Vec<Filter>, Error> {
     let floors = if let Some(receiver) = receiver {
-        Vec::from_iter(find_floor(controller, &consumer_spec(receiver, &[])?.reference).await?)
+        Vec::from_iter(log.ack_floor(&consumer_spec(receiver, &[])?.reference).await?)
     } else {
-        controller.administration()?.ack_floors(StreamName::Events).await?
+        log.ack_floors(StreamName::Events).await?
     };
     let of_modules = floors.into_iter().filter(|floor| {
         matches!(&floor.consumer, Resource::Consumer(it)
@@ -66,7 +66,7 @@ pub(super) async fn announce_bindings(
     controller: &Connection,
     manifest: &ModuleManifest,
 ) -> Result<Vec<Subscription>, Error> {
-    if is_nats(controller) || manifest.is_bridge() {
+    if controller.log().is_some() || manifest.is_bridge() {
         return Ok(Vec::new());
     }
     let mut filters = Vec::new();

@@ -90,7 +90,8 @@ impl Emitter {
     /// Withdraws the latest check when an operator has removed a consumer. On AMQP that looks like a
     /// stopped module, which holds up a route only if the route is for that module.
     pub(crate) async fn watch_consumers(&self) -> ! {
-        let can_list = self.mesh.connections.controller.as_ref().is_some_and(standalone::is_nats);
+        let can_list =
+            self.mesh.connections.controller.as_ref().is_some_and(|it| it.log().is_some());
         loop {
             sleep(if self.successor.is_some() { CHECK_INTERVAL } else { LIST_INTERVAL }).await;
             if (can_list || self.successor.is_some()) && self.check().await.is_err() {

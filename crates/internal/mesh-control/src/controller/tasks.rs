@@ -51,10 +51,10 @@ impl Controller {
         let message = Declaration { node: name.clone(), revision, content }.sign(&self.key)?;
         let connection = self.connection(side);
         let mut options = AppendOptions::default();
-        if connection.transport().capabilities().has(Capability::Sequences) {
+        if let Some(log) = connection.log() {
             // After a conflict, the retry of this task reads the sequence again.
             let position = Position::LastBySubject(message.subject().clone());
-            let last = connection.administration()?.read(StreamName::Nodes, position).await?;
+            let last = log.read(StreamName::Nodes, position).await?;
             options.expected_last = Some(last.map_or(0, |stored| stored.sequence));
         }
         connection.streams()?.append(message, options).await?;
@@ -88,7 +88,7 @@ impl Controller {
         if !self.state.lock().builds.values().any(is_waiting) {
             return Ok(());
         }
-        let admin = self.connection(Side::Target).administration()?;
+        let admin = self.connection(Side::Target).require_log()?;
         // A builder stores its outcome before it acknowledges the request, so this order finds one.
         for (stream, subject) in [
             (StreamName::Builds, MeshSubject::BuildRequest),

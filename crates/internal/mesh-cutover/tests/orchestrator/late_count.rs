@@ -1,9 +1,12 @@
 //! NATS confirms an event before its consumers count it.
 
+use std::collections::BTreeMap;
+
 use mesh_core::port::{
-    AckFloor, Administration, ConsumerState, Drift, DriftMode, Position, Resource, StoredMessage,
-    StreamState,
+    AckFloor, Administration, ConsumerState, Drift, LogAdministration, Position, Resource,
+    StoredMessage, StreamSettings, StreamState,
 };
+use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 
 use super::*;
@@ -13,7 +16,7 @@ type Result<T> = std::result::Result<T, TransportError>;
 /// A target whose consumers count no undelivered event until the monotonic time `until`.
 #[derive(Debug)]
 struct LateCount {
-    inner: Arc<dyn Administration>,
+    inner: Arc<dyn LogAdministration>,
     clock: ManualClock,
     until: Duration,
 }
@@ -26,8 +29,12 @@ impl Administration for LateCount {
         Ok(state.map(|state| if is_late { ConsumerState { pending: 0, ..state } } else { state }))
     }
 
-    async fn assert(&self, topology: &Topology, mode: DriftMode) -> Result<Vec<Drift>> {
-        self.inner.assert(topology, mode).await
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>> {
+        self.inner.assert(topology).await
+    }
+
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>> {
+        self.inner.compare(topology).await
     }
 
     async fn reconcile(&self, topology: &Topology, selected: &[Drift]) -> Result<Vec<Drift>> {
@@ -38,16 +45,43 @@ impl Administration for LateCount {
         self.inner.list().await
     }
 
-    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
-        self.inner.read(stream, position).await
-    }
-
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>> {
         self.inner.inspect(stream).await
     }
 
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool> {
         self.inner.retire(consumer).await
+    }
+}
+
+#[async_trait::async_trait]
+impl LogAdministration for LateCount {
+    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
+        self.inner.read(stream, position).await
+    }
+
+    async fn settings(&self, stream: StreamName) -> Result<Option<StreamSettings>> {
+        self.inner.settings(stream).await
+    }
+
+    async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<()> {
+        self.inner.set_paused(consumer, paused).await
+    }
+
+    async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool> {
+        self.inner.delete(stream, sequence).await
+    }
+
+    async fn purge(&self, stream: StreamName, subject: Option<&Subject>, last: u64) -> Result<u64> {
+        self.inner.purge(stream, subject, last).await
+    }
+
+    async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>> {
+        self.inner.subjects(stream).await
+    }
+
+    async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64> {
+        self.inner.evict(consumer, sequence).await
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {
@@ -65,11 +99,11 @@ fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
 
         let target = context.rehearsal.target().controller().clone();
         let admin = LateCount {
-            inner: Arc::clone(target.administration().unwrap()),
+            inner: Arc::clone(target.log().unwrap()),
             clock: context.clock.clone(),
             until: context.clock.monotonic() + SECOND * 20,
         };
-        let cutover = context.with_target(Ok(target.with_administration(Arc::new(admin))));
+        let cutover = context.with_target(Ok(target.with_log(Arc::new(admin))));
         let restart_mail = async {
             context.clock.sleep(SECOND * 15).await;
             let restrictions = context.rehearsal.source().restrictions(&user("n1.mail")).await;

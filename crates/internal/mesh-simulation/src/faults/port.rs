@@ -13,9 +13,9 @@ use mesh_core::name::ConsumerName;
 use mesh_core::port::{
     AckFloor, Administration, AppendAck, AppendOptions, Backlog, Calls, Capabilities, Clock,
     CloseReport, Connection, ConnectionState, ConnectionStates, ConsumeOptions, ConsumerState,
-    Deliveries, Drift, DriftMode, ErrorKind, Incoming, Operation, Position, PublishOptions,
-    Requests, Resource, ServeOptions, StoredMessage, StreamState, Streams, SubscribeOptions,
-    SubscriberState, Subscription, Transport, TransportError,
+    Deliveries, Drift, ErrorKind, Incoming, LogAdministration, Operation, Position, PublishOptions,
+    Requests, Resource, ServeOptions, StoredMessage, StreamSettings, StreamState, Streams,
+    SubscribeOptions, SubscriberState, Subscription, Transport, TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::ToolFailure;
@@ -71,7 +71,9 @@ impl Faults {
         if inner.requests().is_ok() {
             outer = outer.with_requests(port.clone());
         }
-        if inner.administration().is_ok() {
+        if inner.log().is_some() {
+            outer = outer.with_log(port.clone());
+        } else if inner.administration().is_ok() {
             outer = outer.with_administration(port.clone());
         }
         (outer, link)
@@ -328,9 +330,12 @@ impl Drop for RequestGuard<'_> {
 
 #[async_trait]
 impl Administration for Port {
-    async fn assert(&self, topology: &Topology, mode: DriftMode) -> Result<Vec<Drift>> {
-        let future = self.inner.administration()?.assert(topology, mode);
-        self.forward(Operation::Assert, "", future).await
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>> {
+        self.forward(Operation::Assert, "", self.inner.administration()?.assert(topology)).await
+    }
+
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>> {
+        self.forward(Operation::Assert, "", self.inner.administration()?.compare(topology)).await
     }
 
     async fn reconcile(&self, topology: &Topology, chosen: &[Drift]) -> Result<Vec<Drift>> {
@@ -340,11 +345,6 @@ impl Administration for Port {
 
     async fn list(&self) -> Result<Vec<Resource>> {
         self.forward(Operation::Inspect, "", self.inner.administration()?.list()).await
-    }
-
-    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
-        let future = self.inner.administration()?.read(stream, position);
-        self.forward(Operation::Read, stream.as_str(), future).await
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>> {
@@ -361,14 +361,27 @@ impl Administration for Port {
         let future = self.inner.administration()?.retire(consumer);
         self.forward(Operation::Retire, &consumer.to_string(), future).await
     }
+}
+
+#[async_trait]
+impl LogAdministration for Port {
+    async fn settings(&self, stream: StreamName) -> Result<Option<StreamSettings>> {
+        let future = self.inner.require_log()?.settings(stream);
+        self.forward(Operation::Inspect, stream.as_str(), future).await
+    }
+
+    async fn read(&self, stream: StreamName, position: Position) -> Result<Option<StoredMessage>> {
+        let future = self.inner.require_log()?.read(stream, position);
+        self.forward(Operation::Read, stream.as_str(), future).await
+    }
 
     async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<()> {
-        let future = self.inner.administration()?.set_paused(consumer, paused);
+        let future = self.inner.require_log()?.set_paused(consumer, paused);
         self.forward(Operation::Pause, &consumer.to_string(), future).await
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool> {
-        let future = self.inner.administration()?.delete(stream, sequence);
+        let future = self.inner.require_log()?.delete(stream, sequence);
         self.forward(Operation::Delete, stream.as_str(), future).await
     }
 
@@ -378,23 +391,23 @@ impl Administration for Port {
         subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64> {
-        let future = self.inner.administration()?.purge(stream, subject, through);
+        let future = self.inner.require_log()?.purge(stream, subject, through);
         self.forward(Operation::Purge, subject.map_or(stream.as_str(), Subject::as_str), future)
             .await
     }
 
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>> {
-        let future = self.inner.administration()?.subjects(stream);
+        let future = self.inner.require_log()?.subjects(stream);
         self.forward(Operation::Inspect, stream.as_str(), future).await
     }
 
     async fn evict(&self, consumer: &ConsumerRef, sequence: u64) -> Result<u64> {
-        let future = self.inner.administration()?.evict(consumer, sequence);
+        let future = self.inner.require_log()?.evict(consumer, sequence);
         self.forward(Operation::Settle, &consumer.to_string(), future).await
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {
-        let future = self.inner.administration()?.ack_floors(stream);
+        let future = self.inner.require_log()?.ack_floors(stream);
         self.forward(Operation::Inspect, stream.as_str(), future).await
     }
 }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use mesh_admin::standalone;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    Administration, Capability, Connection, ErrorKind, Position, ReceiveError, SubscribeOptions,
+    Capability, Connection, ErrorKind, LogAdministration, Position, ReceiveError, SubscribeOptions,
     TransportError,
 };
 use mesh_core::subject::Filter;
@@ -48,7 +48,7 @@ impl Feed {
         let first = project.connect().await?;
         let second = async {
             self.wait_for_phase(Phase::is_active).await;
-            if is_nats(&first) {
+            if first.log().is_some() {
                 self.note("a cutover is in progress; events on RabbitMQ are not shown").await;
                 return Ok(());
             }
@@ -58,8 +58,8 @@ impl Feed {
     }
 
     async fn follow(&self, connection: &Connection) -> Result<(), Failure> {
-        if is_nats(connection) {
-            return self.read_stream(&**connection.administration().map_err(failure)?).await;
+        if let Some(log) = connection.log() {
+            return self.read_stream(&**log).await;
         }
         tokio::select! {
             result = self.subscribe(connection) => return result,
@@ -88,7 +88,7 @@ impl Feed {
     }
 
     /// Polls `EVENTS` from its current end. A consumer would prevent the stream's trimming.
-    async fn read_stream(&self, admin: &dyn Administration) -> Result<(), Failure> {
+    async fn read_stream(&self, admin: &dyn LogAdministration) -> Result<(), Failure> {
         let missing = || {
             Failure::new(
                 "EVENTS does not exist",
@@ -113,7 +113,11 @@ impl Feed {
 
     /// Sends the messages after the sequence `seen`, and advances it. The reads have no filter, so
     /// a skipped sequence is always a deleted message.
-    async fn poll(&self, admin: &dyn Administration, seen: &mut u64) -> Result<(), TransportError> {
+    async fn poll(
+        &self,
+        admin: &dyn LogAdministration,
+        seen: &mut u64,
+    ) -> Result<(), TransportError> {
         let Some(last) = last_sequence(admin).await? else { return Ok(()) };
         if last < *seen {
             self.note("the stream was recreated; events may have been missed").await;
@@ -154,11 +158,7 @@ impl Feed {
     }
 }
 
-fn is_nats(connection: &Connection) -> bool {
-    connection.transport().capabilities().has(Capability::Sequences)
-}
-
-async fn last_sequence(admin: &dyn Administration) -> Result<Option<u64>, TransportError> {
+async fn last_sequence(admin: &dyn LogAdministration) -> Result<Option<u64>, TransportError> {
     Ok(admin.inspect(StreamName::Events).await?.and_then(|state| state.last_sequence))
 }
 

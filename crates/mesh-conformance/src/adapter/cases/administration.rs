@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::FutureExt as _;
-use mesh_core::port::{Capability, Drift, DriftMode, ErrorKind, Position, Resource, StoredMessage};
+use mesh_core::port::{Capability, Drift, ErrorKind, Position, Resource, StoredMessage};
 use mesh_core::topology::{DeliverFrom, StreamName, Topology};
 use mesh_testkit::fixtures::{consumer, consumer_spec, event, filter, message, with_stream};
 
@@ -11,17 +11,20 @@ use super::consume::with_prefetch;
 use super::publish::edge_case_messages;
 use super::support::{
     consume_options, drifted_topology, event_consumer, shop_event, sold, topology,
+    with_mail_consumer,
 };
 use crate::adapter::context::{
     Case, CaseResult, Context, Failure, Fixture, TimedResult, case, ensure, ensure_eq,
     ensure_error, ensure_same_message, ensure_unsupported, payload_text,
 };
 
+const CONTROL: Resource = Resource::Stream(StreamName::Control);
+
 pub(super) const CASES: &[Case] = &[
     case!(assert_creates_missing_resources),
     case!(assert_is_idempotent),
     case!(assert_reports_drift),
-    case!(assert_reconciles_drift, Reconcile, else drift_is_reported_without_reconcile),
+    case!(compare_changes_nothing),
     case!(assert_keeps_unmanaged_consumers),
     case!(assert_creates_consumer_after_sequence, Sequences),
     case!(reconcile_updates_only_selected_drift, Reconcile, else selected_drift_is_reported_without_reconcile),
@@ -33,15 +36,17 @@ pub(super) const CASES: &[Case] = &[
     case!(inspect_reports_active_subscriber),
     case!(inspect_counts_stored_messages),
     case!(inspect_counts_consumer_backlog),
-    case!(read_finds_message_by_sequence, Sequences, else read_by_sequence_is_unsupported),
+    case!(log_is_offered, Sequences, else log_is_absent),
+    case!(settings_are_those_on_the_broker, Sequences),
+    case!(read_finds_message_by_sequence, Sequences),
     case!(read_finds_last_message_by_subject, Sequences),
     case!(read_finds_next_message, Sequences),
     case!(read_returns_none_if_absent, Sequences),
-    case!(pause_withholds_messages_until_resumed, Sequences, else pause_is_unsupported),
-    case!(delete_removes_one_message, Sequences, else delete_is_unsupported),
-    case!(purge_removes_messages_through_sequence, Sequences, else purge_is_unsupported),
-    case!(subjects_counts_stored_messages, Sequences, else subjects_is_unsupported),
-    case!(ack_floor_stays_below_unsettled_messages, Sequences, else ack_floors_is_unsupported),
+    case!(pause_withholds_messages_until_resumed, Sequences),
+    case!(delete_removes_one_message, Sequences),
+    case!(purge_removes_messages_through_sequence, Sequences),
+    case!(subjects_counts_stored_messages, Sequences),
+    case!(ack_floor_stays_below_unsettled_messages, Sequences),
     case!(evict_settles_message_for_one_consumer, Sequences),
 ];
 
@@ -56,7 +61,7 @@ async fn assert_creates_missing_resources(context: &Context<'_>) -> CaseResult {
         &["mesh.events.shop.>"],
         context.time_unit() * 100,
     ));
-    fixture.assert_topology(&full_topology, DriftMode::Report).await?;
+    fixture.assert_topology(&full_topology).await?;
     let request = message("mesh.build.request", "1");
     let controller = fixture.controller().await?;
     fixture.append(&controller, request).await?;
@@ -73,25 +78,27 @@ async fn assert_creates_missing_resources(context: &Context<'_>) -> CaseResult {
 async fn assert_is_idempotent(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     let topology = topology(context.time_unit() * 100);
-    fixture.assert_topology(&topology, DriftMode::Reconcile).await?;
+    fixture.converge(&topology).await?;
     fixture.seed_acked_and_pending().await?;
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
-        let drift = fixture.assert_topology(&topology, mode).await?;
-        ensure_eq!(drift, Vec::new(), "drift");
-    }
+    ensure_eq!(fixture.assert_topology(&topology).await?, [], "drift");
     fixture.ensure_seeded_state(&topology).await
 }
 
-/// Checks that only the CONTROL stream and the consumer of `mail` drifted, and that each drift
-/// entry names a field whose values differ.
-fn ensure_both_drifted(drift: &[Drift], reconciled: bool) -> CaseResult {
-    let mut objects: Vec<_> = drift.iter().map(|drift| drift.object.as_str()).collect();
-    objects.sort_unstable();
-    ensure_eq!(objects, ["CONTROL", "EVENTS/n1_mail"], "drifted resources");
+/// Checks that only the CONTROL stream and the consumer of `mail` drifted, and that they still differ.
+fn ensure_both_drifted(drift: &[Drift]) -> CaseResult {
+    let mut resources: Vec<_> = drift.iter().map(|drift| drift.resource.clone()).collect();
+    resources.sort_unstable();
+    ensure_eq!(
+        resources,
+        [CONTROL, Resource::Consumer(event_consumer("mail"))],
+        "drifted resources"
+    );
     for drift in drift {
-        let is_complete = !drift.field.is_empty() && drift.expected != drift.found;
-        ensure!(is_complete, "the drift entry describes no difference: {drift:?}");
-        ensure_eq!(drift.reconciled, reconciled, "reconciled flag");
+        ensure!(
+            drift.expected != drift.found,
+            "the drift entry describes no difference: {drift:?}"
+        );
+        ensure!(!drift.reconciled, "the drift was reconciled: {drift:?}");
     }
     Ok(())
 }
@@ -99,41 +106,32 @@ fn ensure_both_drifted(drift: &[Drift], reconciled: bool) -> CaseResult {
 async fn assert_reports_drift(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     for _round in 0..2 {
-        let drift = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
-        ensure_both_drifted(&drift, false)?;
+        let drift = fixture.assert_topology(&drifted_topology(context)).await?;
+        ensure_both_drifted(&drift)?;
     }
     Ok(())
 }
 
-async fn assert_reconciles_drift(context: &Context<'_>) -> CaseResult {
+async fn compare_changes_nothing(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
-    fixture.seed_acked_and_pending().await?;
-    let drift = fixture.assert_topology(&drifted_topology(context), DriftMode::Reconcile).await?;
-    ensure_both_drifted(&drift, true)?;
-    let drift = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
-    ensure_eq!(drift, Vec::new(), "drift after reconciling");
-    fixture.ensure_seeded_state(&drifted_topology(context)).await
-}
-
-async fn drift_is_reported_without_reconcile(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    fixture.seed_acked_and_pending().await?;
-    for mode in [DriftMode::Reconcile, DriftMode::Report] {
-        let drift = fixture.assert_topology(&drifted_topology(context), mode).await?;
-        ensure_both_drifted(&drift, false)?;
+    let ack_wait = context.time_unit() * 100;
+    let log = consumer_spec(event_consumer("log"), &["mesh.events.shop.>"], ack_wait);
+    let topology = drifted_topology(context).with_consumer(log);
+    for _round in 0..2 {
+        let drift = fixture.with_timeout("compare", fixture.admin().compare(&topology)).await??;
+        ensure_both_drifted(&drift)?;
     }
-    fixture.ensure_seeded_state(&topology(context.time_unit() * 100)).await
+    ensure_eq!(fixture.pending_count("log").await?, None, "pending count of the missing consumer");
+    Ok(())
 }
 
 async fn assert_keeps_unmanaged_consumers(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     fixture.seed_acked_and_pending().await?;
-    let empty = Topology::new();
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
-        let drift = fixture.assert_topology(&empty, mode).await?;
-        let reported = drift.iter().any(|drift| drift.object.contains("n1_mail"));
-        ensure!(!reported, "an unmanaged consumer was reported as drift: {drift:?}");
-    }
+    let drift = fixture.converge(&Topology::new()).await?;
+    let mail = Resource::Consumer(event_consumer("mail"));
+    let reported = drift.iter().any(|drift| drift.resource == mail);
+    ensure!(!reported, "an unmanaged consumer was reported as drift: {drift:?}");
     fixture.ensure_seeded_state(&topology(context.time_unit() * 100)).await
 }
 
@@ -153,7 +151,7 @@ async fn assert_creates_consumer_after_sequence(context: &Context<'_>) -> CaseRe
     for (first, second, pending) in [(&new, &after, 0), (&after, &new, 2)] {
         fixture.retire("log").await?;
         for topology in [first, second] {
-            let drift = fixture.assert_topology(topology, DriftMode::Reconcile).await?;
+            let drift = fixture.assert_topology(topology).await?;
             ensure_eq!(drift, Vec::new(), "drift");
         }
         ensure_eq!(fixture.pending_count("log").await?, Some(pending), "pending");
@@ -164,13 +162,13 @@ async fn assert_creates_consumer_after_sequence(context: &Context<'_>) -> CaseRe
 
 /// Splits drift entries into those of the CONTROL stream and all others.
 fn partition_control(found: &[Drift]) -> (Vec<Drift>, Vec<Drift>) {
-    found.iter().cloned().partition(|drift| drift.object == "CONTROL")
+    found.iter().cloned().partition(|drift| drift.resource == CONTROL)
 }
 
 async fn reconcile_updates_only_selected_drift(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     fixture.seed_acked_and_pending().await?;
-    let found = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
+    let found = fixture.assert_topology(&drifted_topology(context)).await?;
     let (control, others) = partition_control(&found);
     let drift = fixture.reconcile(&drifted_topology(context), &control).await?;
     let (reconciled, remaining) = partition_control(&drift);
@@ -179,7 +177,7 @@ async fn reconcile_updates_only_selected_drift(context: &Context<'_>) -> CaseRes
         "the selected drift was not reconciled: {reconciled:?}"
     );
     ensure_eq!(remaining, others, "unselected drift");
-    let remaining = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
+    let remaining = fixture.assert_topology(&drifted_topology(context)).await?;
     ensure_eq!(remaining, others, "remaining drift");
     let drift = fixture.reconcile(&drifted_topology(context), &[]).await?;
     ensure_eq!(drift, others, "remaining drift after an empty selection");
@@ -197,19 +195,19 @@ async fn reconcile_updates_only_selected_drift(context: &Context<'_>) -> CaseRes
 async fn selected_drift_is_reported_without_reconcile(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     fixture.seed_acked_and_pending().await?;
-    let found = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
+    let found = fixture.assert_topology(&drifted_topology(context)).await?;
     let drift = fixture.reconcile(&drifted_topology(context), &found).await?;
-    ensure_both_drifted(&drift, false)?;
+    ensure_both_drifted(&drift)?;
     fixture.ensure_seeded_state(&topology(context.time_unit() * 100)).await
 }
 
 async fn reconcile_skips_stale_drift(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
-    let found = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
+    let found = fixture.assert_topology(&drifted_topology(context)).await?;
     let other = with_stream(topology(context.time_unit() * 100), StreamName::Control, |control| {
         control.max_bytes /= 4;
     });
-    fixture.assert_topology(&other, DriftMode::Reconcile).await?;
+    fixture.converge(&other).await?;
     let drift = fixture.reconcile(&drifted_topology(context), &found).await?;
     let (control, others) = partition_control(&drift);
     ensure!(
@@ -221,7 +219,7 @@ async fn reconcile_skips_stale_drift(context: &Context<'_>) -> CaseResult {
         others.iter().all(|drift| drift.reconciled),
         "the selected drift was not reconciled: {others:?}"
     );
-    let remaining = fixture.assert_topology(&drifted_topology(context), DriftMode::Report).await?;
+    let remaining = fixture.assert_topology(&drifted_topology(context)).await?;
     ensure_eq!(remaining, control, "remaining drift");
     Ok(())
 }
@@ -282,7 +280,7 @@ async fn inspect_reports_creation_time_and_first_sequence(context: &Context<'_>)
     ensure!(created.is_some(), "no creation time");
     ensure_eq!((first, last), (Some(1), Some(0)), "first and last sequence of an empty stream");
     fixture.append_all(&["1", "2"]).await?;
-    fixture.assert_topology(&drifted_topology(context), DriftMode::Reconcile).await?;
+    fixture.converge(&drifted_topology(context)).await?;
     ensure_eq!(inspect().await?, (Some(1), Some(2), created), "first, last, created");
     Ok(())
 }
@@ -352,8 +350,8 @@ impl Fixture {
         stream: StreamName,
         position: Position,
     ) -> TimedResult<Option<StoredMessage>> {
-        let administration = self.administration().await?;
-        let lookup = administration.read(stream, position);
+        let controller = self.controller().await?;
+        let lookup = controller.require_log()?.read(stream, position);
         self.with_timeout("read", lookup).await
     }
 
@@ -371,7 +369,7 @@ impl Fixture {
         let mut found = Vec::new();
         let mut from = 1;
         loop {
-            let next = self.admin().read(stream, Position::Next { from, filter: only.map(filter) });
+            let next = self.log()?.read(stream, Position::Next { from, filter: only.map(filter) });
             let Some(stored) = self.with_timeout("read", next).await?? else { return Ok(found) };
             ensure!(stored.sequence >= from, "read {} from {from}", stored.sequence);
             found.push(stored.sequence);
@@ -389,20 +387,20 @@ impl Fixture {
 
     async fn purge_sold(&self, through: u64) -> TimedResult<u64> {
         let subject = event("shop", "sold");
-        self.with_timeout("purge", self.admin().purge(StreamName::Events, Some(&subject), through))
+        self.with_timeout("purge", self.log()?.purge(StreamName::Events, Some(&subject), through))
             .await
     }
 
     async fn delete_event(&self, sequence: u64) -> TimedResult<bool> {
-        self.with_timeout("delete", self.admin().delete(StreamName::Events, sequence)).await
+        self.with_timeout("delete", self.log()?.delete(StreamName::Events, sequence)).await
     }
 
     async fn set_paused(&self, module: &str, paused: bool) -> TimedResult<()> {
-        self.with_timeout("pause", self.admin().set_paused(&event_consumer(module), paused)).await
+        self.with_timeout("pause", self.log()?.set_paused(&event_consumer(module), paused)).await
     }
 
     async fn ack_floor(&self, module: &str) -> Result<u64, Failure> {
-        let floors = self.admin().ack_floors(StreamName::Events);
+        let floors = self.log()?.ack_floors(StreamName::Events);
         let floors = self.with_timeout("ack floors", floors).await??;
         let consumer = Resource::Consumer(event_consumer(module));
         let floor = floors.into_iter().find(|floor| floor.consumer == consumer);
@@ -410,6 +408,32 @@ impl Fixture {
         ensure_eq!(floor.filters, [filter("mesh.events.shop.>")], "filters");
         Ok(floor.sequence)
     }
+}
+
+async fn log_is_offered(context: &Context<'_>) -> CaseResult {
+    let controller = context.start_durable().await?.controller().await?;
+    ensure!(controller.log().is_some(), "the controller has no `LogAdministration`");
+    Ok(())
+}
+
+async fn log_is_absent(context: &Context<'_>) -> CaseResult {
+    let controller = context.start_durable().await?.controller().await?;
+    ensure_unsupported(controller.require_log().map(drop), Capability::Sequences)
+}
+
+async fn settings_are_those_on_the_broker(context: &Context<'_>) -> CaseResult {
+    let ack_wait = context.time_unit() * 100;
+    let topology = with_mail_consumer(topology(ack_wait), |mail| mail.config.max_ack_pending = 7);
+    let fixture = context.start_admin_with(topology.without_stream(StreamName::Builds)).await?;
+    let log = fixture.log()?;
+    let builds = fixture.with_timeout("settings", log.settings(StreamName::Builds)).await??;
+    ensure_eq!(builds, None, "the settings of a missing stream");
+    let nodes = fixture.with_timeout("settings", log.settings(StreamName::Nodes)).await??;
+    let expected = Topology::new().stream(StreamName::Nodes).map(|spec| spec.subjects.clone());
+    ensure_eq!(nodes.map(|settings| settings.subjects), expected, "subjects");
+    let mail = fixture.with_timeout("ack floor", log.ack_floor(&event_consumer("mail"))).await??;
+    ensure_eq!(mail.and_then(|floor| floor.max_ack_pending), Some(7), "max_ack_pending");
+    Ok(())
 }
 
 async fn read_finds_message_by_sequence(context: &Context<'_>) -> CaseResult {
@@ -425,13 +449,6 @@ async fn read_finds_message_by_sequence(context: &Context<'_>) -> CaseResult {
         ensure_same_message(&stored.message, message)?;
     }
     Ok(())
-}
-
-async fn read_by_sequence_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_durable().await?;
-    fixture.append_event(sold("1")).await?;
-    let result = fixture.read(StreamName::Events, Position::Sequence(1)).await?;
-    ensure_unsupported(result, Capability::Sequences)
 }
 
 async fn read_finds_last_message_by_subject(context: &Context<'_>) -> CaseResult {
@@ -485,7 +502,7 @@ async fn pause_withholds_messages_until_resumed(context: &Context<'_>) -> CaseRe
     ensure_error(fixture.set_paused("absent", true).await?, ErrorKind::NotFound, "pause")?;
     fixture.set_paused("mail", true).await??;
     let topology = topology(context.time_unit() * 100);
-    ensure_eq!(fixture.assert_topology(&topology, DriftMode::Reconcile).await?, [], "drift");
+    ensure_eq!(fixture.assert_topology(&topology).await?, [], "drift");
     let (_mail, mut deliveries) = fixture.reader("mail").await?;
     fixture.append_all(&["1", "2"]).await?;
     let early = fixture.receive(&mut deliveries).now_or_never();
@@ -498,11 +515,6 @@ async fn pause_withholds_messages_until_resumed(context: &Context<'_>) -> CaseRe
     fixture.expect_all(&mut deliveries, &["1", "2"]).await
 }
 
-async fn pause_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    ensure_unsupported(fixture.set_paused("mail", true).await?, Capability::Sequences)
-}
-
 async fn delete_removes_one_message(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
     fixture.append_all(&["1", "2", "3"]).await?;
@@ -511,11 +523,6 @@ async fn delete_removes_one_message(context: &Context<'_>) -> CaseResult {
     }
     ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [1, 3], "remaining");
     Ok(())
-}
-
-async fn delete_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    ensure_unsupported(fixture.delete_event(1).await?, Capability::Sequences)
 }
 
 async fn purge_removes_messages_through_sequence(context: &Context<'_>) -> CaseResult {
@@ -529,32 +536,21 @@ async fn purge_removes_messages_through_sequence(context: &Context<'_>) -> CaseR
         );
     }
     ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [2, 4], "remaining");
-    let purge = fixture.admin().purge(StreamName::Events, None, 3);
+    let purge = fixture.log()?.purge(StreamName::Events, None, 3);
     ensure_eq!(fixture.with_timeout("purge", purge).await??, 1, "purged on all subjects");
     ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [4], "remaining");
     Ok(())
 }
 
-async fn purge_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    ensure_unsupported(fixture.purge_sold(1).await?, Capability::Sequences)
-}
-
 async fn subjects_counts_stored_messages(context: &Context<'_>) -> CaseResult {
     let fixture = context.start_admin().await?;
-    let subjects =
-        || fixture.with_timeout("subjects", fixture.admin().subjects(StreamName::Events));
+    let log = fixture.log()?;
+    let subjects = || fixture.with_timeout("subjects", log.subjects(StreamName::Events));
     ensure_eq!(subjects().await??, BTreeMap::new(), "subjects of an empty stream");
     fixture.append_two_subjects().await?;
     let expected = BTreeMap::from([(event("shop", "sold"), 3), (event("shop", "closed"), 1)]);
     ensure_eq!(subjects().await??, expected, "subjects");
     Ok(())
-}
-
-async fn subjects_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    let subjects = fixture.admin().subjects(StreamName::Events);
-    ensure_unsupported(fixture.with_timeout("subjects", subjects).await?, Capability::Sequences)
 }
 
 async fn ack_floor_stays_below_unsettled_messages(context: &Context<'_>) -> CaseResult {
@@ -571,7 +567,7 @@ async fn ack_floor_stays_below_unsettled_messages(context: &Context<'_>) -> Case
     }
     ensure_eq!(fixture.ack_floor("crm").await?, 0, "ack floor of the other consumer");
     for (start, floor) in [(DeliverFrom::New, 3), (DeliverFrom::After(2), 2)] {
-        fixture.assert_topology(&with_log_consumer(context, start), DriftMode::Report).await?;
+        fixture.assert_topology(&with_log_consumer(context, start)).await?;
         ensure_eq!(fixture.ack_floor("log").await?, floor, format!("ack floor from {start:?}"));
         fixture.retire("log").await?;
     }
@@ -588,7 +584,7 @@ async fn evict_settles_message_for_one_consumer(context: &Context<'_>) -> CaseRe
     fixture.ack(second).await?;
     fixture.flush(&mail).await?;
     let consumer = event_consumer("mail");
-    let floor = fixture.with_timeout("evict", fixture.admin().evict(&consumer, 1)).await??;
+    let floor = fixture.with_timeout("evict", fixture.log()?.evict(&consumer, 1)).await??;
     ensure_eq!(floor, 2, "ack floor after the eviction");
     fixture.ack(first).await?;
     fixture.flush(&mail).await?;
@@ -596,10 +592,4 @@ async fn evict_settles_message_for_one_consumer(context: &Context<'_>) -> CaseRe
     ensure_eq!(fixture.ack_floor("crm").await?, 0, "ack floor of the other consumer");
     ensure_eq!(fixture.sequences(StreamName::Events, None).await?, [1, 2, 3], "remaining");
     Ok(())
-}
-
-async fn ack_floors_is_unsupported(context: &Context<'_>) -> CaseResult {
-    let fixture = context.start_admin().await?;
-    let floors = fixture.admin().ack_floors(StreamName::Events);
-    ensure_unsupported(fixture.with_timeout("ack floors", floors).await?, Capability::Sequences)
 }

@@ -215,6 +215,11 @@ impl Fixture {
         Ok(self.with_timeout("reconcile", reconciling).await??)
     }
 
+    /// Creates what is missing, and reconciles all drift.
+    pub(super) async fn converge(&self, topology: &Topology) -> Result<Vec<Drift>, Failure> {
+        self.reconcile(topology, &self.assert_topology(topology).await?).await
+    }
+
     /// Waits until the consumer of `module` does or does not have a reader, if the broker reports that.
     pub(super) async fn wait_for_reader(&self, module: &str, expected: bool) -> CaseResult {
         let inspecting = async {

@@ -10,7 +10,7 @@ use mesh_core::identity::Principal;
 use mesh_core::message::{Message, PublishId};
 use mesh_core::port::{
     AckKind, AppendAck, AppendOptions, Capability, Connection, ConsumeOptions, Deliveries,
-    Delivery, DriftMode, ErrorKind, Position, Reason, ReceiveError, Subscription,
+    Delivery, ErrorKind, Position, Reason, ReceiveError, Subscription,
 };
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, StreamName, Topology};
@@ -434,7 +434,7 @@ impl Session for DurableSession {
             Operation::Retire { consumer } => self.retire(index(consumer)).await,
             Operation::Assert => {
                 self.consumers.iter_mut().for_each(|consumer| consumer.retired = false);
-                let drift = self.fixture.assert_topology(&self.topology, DriftMode::Report).await?;
+                let drift = self.fixture.assert_topology(&self.topology).await?;
                 Ok(format!("drift {drift:?}"))
             }
         }
@@ -609,7 +609,7 @@ impl DurableSession {
     async fn read_dead_letters(&mut self) -> CaseResult {
         loop {
             let position = Position::Sequence(self.dead_letters.len() as u64 + 1);
-            let read = self.fixture.admin().read(StreamName::EventsDead, position);
+            let read = self.fixture.log()?.read(StreamName::EventsDead, position);
             let Some(stored) = self.fixture.with_timeout("read", read).await?? else {
                 return Ok(());
             };
@@ -770,7 +770,7 @@ impl DurableSession {
         let position = sequence
             .map_or(Position::LastBySubject(subject), |n| Position::Sequence((n % 10).into()));
         let stored =
-            self.fixture.with_timeout("read", self.fixture.admin().read(stream, position)).await?;
+            self.fixture.with_timeout("read", self.fixture.log()?.read(stream, position)).await?;
         Ok(describe(stored, |stored| {
             format!(
                 "{:?}",

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use mesh_core::port::{
-    AckFloor, Administration, Capability, ConsumerState, Drift, DriftMode, ErrorKind, Operation,
-    Position, Resource, StoredMessage, StreamState, TransportError,
+    AckFloor, Administration, Capability, ConsumerState, Drift, ErrorKind, LogAdministration,
+    Operation, Position, Resource, Setting, StoredMessage, StreamSettings, StreamState,
+    TransportError,
 };
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, Retention, StreamName, StreamSpec, Topology};
@@ -23,8 +24,8 @@ impl State {
         let skips_update = self.has_defect("only pretends to reconcile");
         let deletes_messages = self.has_defect("deletes messages when reconciling");
         let mut all = Vec::new();
-        let mut record = |object: String, field, expected: String, found: String| {
-            let drift = Drift { object, field, expected, found, reconciled: false };
+        let mut record = |resource, setting, expected: String, found: String| {
+            let drift = Drift { resource, setting, expected, found, reconciled: false };
             let reconciled = drift.expected != drift.found && should_reconcile(&drift);
             if drift.expected != drift.found {
                 all.push(Drift { reconciled, ..drift });
@@ -37,7 +38,7 @@ impl State {
             };
             let expected = spec.max_bytes.to_string();
             let found = store.spec.max_bytes.to_string();
-            let reconcile = record(spec.name.to_string(), "max_bytes", expected, found);
+            let reconcile = record(Resource::Stream(spec.name), Setting::MaxBytes, expected, found);
             if reconcile && !skips_update {
                 store.spec = spec.clone();
             }
@@ -48,7 +49,8 @@ impl State {
             };
             let expected = format!("{:?}", spec.config.max_deliver);
             let found = format!("{:?}", consumer.spec.config.max_deliver);
-            let reconcile = record(spec.reference.to_string(), "max_deliver", expected, found);
+            let resource = Resource::Consumer(spec.reference.clone());
+            let reconcile = record(resource, Setting::MaxDeliver, expected, found);
             if reconcile && !skips_update {
                 consumer.spec = spec.clone();
             }
@@ -62,11 +64,7 @@ impl State {
 
 #[async_trait]
 impl Administration for Client {
-    async fn assert(
-        &self,
-        topology: &Topology,
-        mode: DriftMode,
-    ) -> Result<Vec<Drift>, TransportError> {
+    async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
         let mut state = self.broker.lock();
         if state.has_defect("recreates all resources on assert") {
             state.streams.clear();
@@ -79,9 +77,7 @@ impl Administration for Client {
         if !state.has_defect("does not create missing resources") {
             state.create(topology);
         }
-        let requested =
-            mode == DriftMode::Reconcile && self.broker.implements(Capability::Reconcile);
-        let reconcile = requested || state.has_defect("reconciles in report mode");
+        let reconcile = state.has_defect("reconciles in report mode");
         let mut drift = state.compare(topology, |_| reconcile);
         if state.has_defect("does not report drift") {
             drift.clear();
@@ -89,14 +85,22 @@ impl Administration for Client {
         if state.has_defect("reports spurious drift") {
             let value = "same".to_owned();
             drift.push(Drift {
-                object: "EVENTS".to_owned(),
-                field: "max_age",
+                resource: Resource::Stream(StreamName::Events),
+                setting: Setting::MaxAge,
                 expected: value.clone(),
                 found: value,
                 reconciled: false,
             });
         }
         Ok(drift)
+    }
+
+    async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        let mut state = self.broker.lock();
+        if state.has_defect("creates resources on compare") {
+            state.create(topology);
+        }
+        Ok(state.compare(topology, |_| false))
     }
 
     async fn reconcile(
@@ -109,8 +113,7 @@ impl Administration for Client {
         let everything = state.has_defect("reconciles unselected drift");
         let by_name = state.has_defect("reconciles stale drift");
         let is_selected = |drift: &Drift| {
-            let same_field =
-                |other: &Drift| other.object == drift.object && other.field == drift.field;
+            let same_field = |other: &Drift| other.is(&drift.resource, drift.setting);
             selected.iter().any(|other| other.is_same(drift) || (by_name && same_field(other)))
         };
         Ok(state.compare(topology, |drift| supported && (everything || is_selected(drift))))
@@ -123,44 +126,6 @@ impl Administration for Client {
         let streams = state.streams.keys().copied().map(Resource::Stream);
         let consumers = state.consumers.keys().cloned().map(Resource::Consumer);
         Ok(streams.chain(consumers.filter(|_| !omits_consumers)).collect())
-    }
-
-    async fn read(
-        &self,
-        stream: StreamName,
-        position: Position,
-    ) -> Result<Option<StoredMessage>, TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Read)?;
-        let state = self.broker.lock();
-        let Some(store) = state.streams.get(&stream) else {
-            return Ok(None);
-        };
-        let sequence = match &position {
-            Position::Sequence(sequence) if state.has_defect("reads the next sequence") => {
-                Some(sequence + 1)
-            }
-            Position::Sequence(sequence) => Some(*sequence),
-            Position::LastBySubject(subject)
-                if state.has_defect("reads the first of a subject") =>
-            {
-                store.sequences_on(subject).next()
-            }
-            Position::LastBySubject(subject) => store.sequences_on(subject).next_back(),
-            Position::Next { from, filter } => {
-                let filter =
-                    filter.as_ref().filter(|_| !state.has_defect("ignores the filter of a read"));
-                let mut later = store.messages.range(from..).map(|(_, stored)| stored);
-                let next = later.find(|stored| {
-                    filter.is_none_or(|filter| filter.matches(stored.message.subject()))
-                });
-                next.map(|stored| stored.sequence)
-            }
-        };
-        let found = sequence.and_then(|sequence| store.messages.get(&sequence)).cloned();
-        if found.is_none() && state.has_defect("returns a message for an empty position") {
-            return Ok(store.messages.values().next().cloned());
-        }
-        Ok(found)
     }
 
     async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>, TransportError> {
@@ -226,9 +191,57 @@ impl Administration for Client {
         state.wake_all();
         Ok(existed || state.has_defect("reports retiring an unknown consumer"))
     }
+}
+
+#[async_trait]
+impl LogAdministration for Client {
+    async fn settings(&self, stream: StreamName) -> Result<Option<StreamSettings>, TransportError> {
+        let state = self.broker.lock();
+        let omits_subjects = state.has_defect("reports no subjects");
+        Ok(state.streams.get(&stream).map(|store| StreamSettings {
+            subjects: if omits_subjects { Vec::new() } else { store.spec.subjects.clone() },
+            replicas: 1,
+        }))
+    }
+
+    async fn read(
+        &self,
+        stream: StreamName,
+        position: Position,
+    ) -> Result<Option<StoredMessage>, TransportError> {
+        let state = self.broker.lock();
+        let Some(store) = state.streams.get(&stream) else {
+            return Ok(None);
+        };
+        let sequence = match &position {
+            Position::Sequence(sequence) if state.has_defect("reads the next sequence") => {
+                Some(sequence + 1)
+            }
+            Position::Sequence(sequence) => Some(*sequence),
+            Position::LastBySubject(subject)
+                if state.has_defect("reads the first of a subject") =>
+            {
+                store.sequences_on(subject).next()
+            }
+            Position::LastBySubject(subject) => store.sequences_on(subject).next_back(),
+            Position::Next { from, filter } => {
+                let filter =
+                    filter.as_ref().filter(|_| !state.has_defect("ignores the filter of a read"));
+                let mut later = store.messages.range(from..).map(|(_, stored)| stored);
+                let next = later.find(|stored| {
+                    filter.is_none_or(|filter| filter.matches(stored.message.subject()))
+                });
+                next.map(|stored| stored.sequence)
+            }
+        };
+        let found = sequence.and_then(|sequence| store.messages.get(&sequence)).cloned();
+        if found.is_none() && state.has_defect("returns a message for an empty position") {
+            return Ok(store.messages.values().next().cloned());
+        }
+        Ok(found)
+    }
 
     async fn set_paused(&self, consumer: &ConsumerRef, paused: bool) -> Result<(), TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Pause)?;
         let mut state = self.broker.lock();
         let missing = TransportError::new(ErrorKind::NotFound, Operation::Pause);
         state.consumers.get_mut(consumer).ok_or(missing)?.paused = paused;
@@ -237,7 +250,6 @@ impl Administration for Client {
     }
 
     async fn delete(&self, stream: StreamName, sequence: u64) -> Result<bool, TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Delete)?;
         let mut state = self.broker.lock();
         let deletes_earlier = state.has_defect("also deletes earlier messages");
         let messages = &mut state.streams.get_mut(&stream).unwrap().messages;
@@ -251,7 +263,6 @@ impl Administration for Client {
         subject: Option<&Subject>,
         through: u64,
     ) -> Result<u64, TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Purge)?;
         let mut state = self.broker.lock();
         let unlimited = through == 0 && state.has_defect("purges everything through sequence zero");
         let any_subject = state.has_defect("purges every subject");
@@ -264,7 +275,6 @@ impl Administration for Client {
     }
 
     async fn subjects(&self, stream: StreamName) -> Result<BTreeMap<Subject, u64>, TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Inspect)?;
         let state = self.broker.lock();
         let mut counts = BTreeMap::new();
         for stored in state.streams[&stream].messages.values() {
@@ -286,7 +296,6 @@ impl Administration for Client {
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>, TransportError> {
-        self.broker.require(Capability::Sequences, Operation::Inspect)?;
         let state = self.broker.lock();
         let ignores_unacked = state.has_defect("reports the last delivery as the ack floor");
         let consumers = state.consumers.iter().filter(|(name, _)| name.stream == stream);
@@ -303,6 +312,7 @@ impl Administration for Client {
                 in_flight: consumer.unacked.len() as u64,
                 retrying: false,
                 ordered: consumer.spec.config.ordered,
+                max_ack_pending: Some(consumer.spec.config.max_ack_pending),
             }
         });
         Ok(floors.collect())

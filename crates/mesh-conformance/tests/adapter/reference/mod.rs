@@ -172,7 +172,11 @@ impl TestBroker for RunningBroker {
         let mut connection = Connection::new(principal, clock, Arc::clone(&client) as _);
         if self.0.implements(Capability::DurableConsumers) {
             connection = connection.with_streams(Arc::clone(&client) as _);
-            if is_controller {
+            let has_log = self.0.implements(Capability::Sequences)
+                && !self.0.lock().has_defect("offers no log");
+            if is_controller && has_log {
+                connection = connection.with_log(Arc::clone(&client) as _);
+            } else if is_controller {
                 connection = connection.with_administration(Arc::clone(&client) as _);
             }
         }

@@ -8,7 +8,7 @@ use super::*;
 /// Starts a server with the `EVENTS` stream and one consumer.
 async fn start_with_events() -> (NatsServer, Admin<Recorder>, Raw) {
     let (server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
     (server, admin, raw)
 }
 
@@ -31,13 +31,13 @@ async fn assert_reported_then_fixed(
         expected.iter().map(|field| (resource, *field, reconciled)).collect::<Vec<_>>()
     };
     for _ in 0..2 {
-        let drift = admin.assert(&topology, DriftMode::Report).await.unwrap();
+        let drift = admin.assert(&topology).await.unwrap();
         assert_eq!(fields(&drift), expected_drift(false), "{changes}");
         assert!(drift.iter().all(|drift| drift.expected != drift.found), "{drift:?}");
     }
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert_eq!(fields(&drift), expected_drift(true), "{changes}");
-    assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), [], "{changes}");
+    assert_eq!(admin.assert(&topology).await.unwrap(), [], "{changes}");
 }
 
 #[tokio::test]
@@ -137,15 +137,21 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
             before = json!([3, 3]);
         }
         wait_for(async || stored(&raw).await, &before).await;
-        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        let drift = admin.converge(&topology).await.unwrap();
         let drift = fields(&drift);
         for field in &expected {
             assert!(drift.contains(&("EVENTS", field, false)), "{changes}: {drift:?}");
         }
         assert!(drift.contains(&("EVENTS", "max_bytes", true)), "{changes}: {drift:?}");
-        let remaining = admin.assert(&topology, DriftMode::Report).await.unwrap();
-        assert!(remaining.iter().all(|drift| drift.field != "max_bytes"), "{remaining:?}");
-        assert!(remaining.iter().any(|drift| drift.field == expected[0]), "{remaining:?}");
+        let remaining = admin.assert(&topology).await.unwrap();
+        assert!(
+            remaining.iter().all(|drift| drift.setting.as_str() != "max_bytes"),
+            "{remaining:?}"
+        );
+        assert!(
+            remaining.iter().any(|drift| drift.setting.as_str() == expected[0]),
+            "{remaining:?}"
+        );
         let now = raw.stream("EVENTS").await["config"].clone();
         assert_eq!(now[expected[0]], drifted[expected[0]], "the setting must be unchanged");
         assert_eq!(stored(&raw).await, before, "{changes}");
@@ -157,11 +163,11 @@ async fn reports_immutable_stream_settings_and_fixes_the_rest() {
 async fn deny_purge_cannot_be_reverted() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Nodes);
-    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology).await.unwrap();
     raw.append_all("mesh.node.n1.declare", &["1"]).await;
     let changes = json!({ "deny_purge": true, "allow_rollup_hdrs": false, "max_bytes": 1_000_000 });
     raw.update_stream("NODES", &changes).await;
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     let expected = [
         ("NODES", "max_bytes", true),
         ("NODES", "deny_purge", false),
@@ -181,9 +187,9 @@ async fn hardening_nodes_keeps_the_newest_declarations() {
     raw.api("STREAM.CREATE.NODES", permissive).await;
     raw.append_all("mesh.node.n1.declare", &["1", "2"]).await;
     raw.append_all("mesh.node.n2.declare", &["1"]).await;
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert!(drift.iter().all(|drift| drift.reconciled), "{drift:?}");
-    assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), []);
+    assert_eq!(admin.assert(&topology).await.unwrap(), []);
     assert_eq!(raw.stream("NODES").await["state"]["messages"], 2);
     assert!(raw.append("mesh.node.n1.declare", &[], "3").await.is_err());
     let last = raw
@@ -202,13 +208,13 @@ async fn subject_limit_is_lowered_only_without_data_loss() {
     });
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     raw.append_all("mesh.events.shop.closed", &["1"]).await;
-    let drift = admin.assert(&low, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&low).await.unwrap();
     let expected_drift =
         [("EVENTS", "max_bytes", true), ("EVENTS", "max_messages_per_subject", false)];
     assert_eq!(fields(&drift), expected_drift);
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 4);
     raw.api("STREAM.MSG.DELETE.EVENTS", json!({ "seq": 1 })).await;
-    let drift = admin.assert(&low, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&low).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_messages_per_subject", true)]);
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 3);
 }
@@ -221,7 +227,7 @@ async fn lowering_max_bytes_deletes_nothing() {
         .await;
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let tiny = events_with(|events| events.max_bytes = 100);
-    let drift = admin.assert(&tiny, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&tiny).await.unwrap();
     let expected_drift = ["discard", "max_bytes", "discard_new_per_subject"];
     assert_eq!(fields(&drift), expected_drift.map(|field| ("EVENTS", field, true)));
     assert_eq!(raw.stream("EVENTS").await["state"]["messages"], 3);
@@ -237,7 +243,7 @@ async fn unknown_settings_keep_their_values() {
         "max_bytes": 1_000_000,
     });
     raw.update_stream("EVENTS", &custom).await;
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&only(StreamName::Events)).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_bytes", true)]);
     let config = raw.stream("EVENTS").await["config"].clone();
     assert_eq!(config["description"], "ours");
@@ -246,7 +252,7 @@ async fn unknown_settings_keep_their_values() {
     let changes =
         json!({ "description": "mine", "metadata": { "owner": "ops" }, "ack_wait": 1_000_000 });
     raw.update_consumer("EVENTS", "n1_mail", &changes).await;
-    let drift = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&only(StreamName::Events)).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS/n1_mail", "ack_wait", true)]);
     let config = raw.consumer("EVENTS", "n1_mail").await["config"].clone();
     assert_eq!(
@@ -264,7 +270,7 @@ async fn new_stream_takes_a_subject_released_by_another() {
     raw.api("STREAM.CREATE.EVENTS", wide).await;
     let both = only(StreamName::Events);
     let dead = topology().stream(StreamName::EventsDead).unwrap().clone();
-    let drift = admin.assert(&both.with_stream(dead), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&both.with_stream(dead)).await.unwrap();
     assert!(fields(&drift).contains(&("EVENTS", "subjects", true)), "{drift:?}");
     raw.append_all("mesh.events.dead", &["1"]).await;
     assert_eq!(raw.stream("EVENTS_DEAD").await["state"]["messages"], 1);
@@ -282,7 +288,7 @@ async fn stream_with_discard_old_is_not_shrunk() {
     raw.api("STREAM.CREATE.EVENTS", scheduled).await;
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     let tiny = events_with(|events| events.max_bytes = 100);
-    let drift = admin.assert(&tiny, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&tiny).await.unwrap();
     for field in ["discard", "max_bytes", "allow_msg_schedules"] {
         assert!(fields(&drift).contains(&("EVENTS", field, false)), "{drift:?}");
     }
@@ -299,7 +305,7 @@ const RESOURCE: &str = "EVENTS/n1_mail";
 /// Starts a server whose consumer has acknowledged the first of three messages.
 async fn start_with_one_acked() -> (NatsServer, Admin<Recorder>, Raw) {
     let (server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1"]).await;
     ack_next(&raw).await;
     raw.append_all("mesh.events.shop.sold", &["2", "3"]).await;
@@ -383,13 +389,13 @@ async fn reports_immutable_consumer_settings_and_fixes_the_rest() {
         let created = raw.consumer(STREAM, MAIL).await["config"].clone();
         let ack_wait = json!({ "ack_wait": 1_000_000_000 });
         raw.update_consumer(STREAM, MAIL, &ack_wait).await;
-        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        let drift = admin.converge(&topology).await.unwrap();
         let drift = fields(&drift);
         for field in &expected {
             assert!(drift.contains(&(RESOURCE, field, false)), "{changes}: {drift:?}");
         }
         assert!(drift.contains(&(RESOURCE, "ack_wait", true)), "{changes}: {drift:?}");
-        let remaining = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        let remaining = admin.converge(&topology).await.unwrap();
         let expected_drift: Vec<_> =
             expected.iter().map(|field| (RESOURCE, *field, false)).collect();
         assert_eq!(fields(&remaining), expected_drift, "{changes}");
@@ -411,11 +417,11 @@ async fn redundant_filters_are_removed() {
     mail.filters =
         ["mesh.events.crm.>", "mesh.events.shop.sold", "mesh.events.shop.*"].map(filter).into();
     let topology = topology.with_consumer(mail);
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert_eq!(fields(&drift), [(RESOURCE, "filters", true)]);
     let filters = raw.consumer(STREAM, MAIL).await["config"]["filter_subjects"].clone();
     assert_eq!(filters, json!(["mesh.events.crm.>", "mesh.events.shop.*"]));
-    assert_eq!(admin.assert(&topology, DriftMode::Reconcile).await.unwrap(), []);
+    assert_eq!(admin.converge(&topology).await.unwrap(), []);
 }
 
 /// Acknowledges the next delivery and returns its payload.
@@ -437,10 +443,10 @@ async fn restored_deliver_group_receives_messages() {
         let (_server, admin, raw) = start().await;
         let topology = only(StreamName::Builds);
         let builder = consumer(StreamName::Builds, "builder");
-        admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        admin.converge(&topology).await.unwrap();
         raw.recreate_consumer("BUILDS", "builder", &changes).await;
         raw.append_all("mesh.build.request", &["2"]).await;
-        let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+        let drift = admin.converge(&topology).await.unwrap();
         assert!(drift.iter().all(|drift| drift.reconciled), "{drift:?}");
 
         let subject = "mesh.deliver.BUILDS.builder";
@@ -466,10 +472,10 @@ async fn restored_deliver_group_receives_messages() {
 async fn consumer_delivers_after_its_group_is_removed() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Nodes);
-    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology).await.unwrap();
     raw.recreate_consumer("NODES", "n1", &json!({ "deliver_group": "another" })).await;
     raw.append_all("mesh.node.n1.declare", &["1"]).await;
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert_eq!(fields(&drift), [("NODES/n1", "shared", true)]);
     let mut reader = raw.0.subscribe("mesh.deliver.NODES.n1").await.unwrap();
     assert_eq!(receive(&raw, &mut reader).await, "1");
@@ -480,14 +486,14 @@ async fn consumer_delivers_after_its_group_is_removed() {
 async fn deliver_group_is_kept_while_subscribed() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Builds);
-    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology).await.unwrap();
     raw.recreate_consumer("BUILDS", "builder", &json!({ "deliver_group": "another" })).await;
     let subject = "mesh.deliver.BUILDS.builder";
     let mut reader = raw.0.queue_subscribe(subject, "another".into()).await.unwrap();
     raw.append_all("mesh.build.request", &["1"]).await;
     assert_eq!(receive(&raw, &mut reader).await, "1");
     raw.update_consumer("BUILDS", "builder", &json!({ "max_deliver": 9 })).await;
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     let expected_drift =
         [("BUILDS/builder", "shared", false), ("BUILDS/builder", "max_deliver", true)];
     assert_eq!(fields(&drift), expected_drift);
@@ -497,7 +503,7 @@ async fn deliver_group_is_kept_while_subscribed() {
     reader.unsubscribe().await.unwrap();
     let is_bound = async || raw.consumer("BUILDS", "builder").await["push_bound"] == true;
     wait_for(is_bound, &false).await;
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert_eq!(fields(&drift), [("BUILDS/builder", "shared", true)]);
 }
 
@@ -506,13 +512,13 @@ async fn deliver_group_is_kept_while_subscribed() {
 async fn fixes_only_the_selected_drift() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Events);
-    admin.assert(&topology, DriftMode::Report).await.unwrap();
+    admin.assert(&topology).await.unwrap();
     let changes = json!({ "max_age": 0, "subjects": ["mesh.events.*.>", "other.>"] });
     raw.update_stream("EVENTS", &changes).await;
     raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 9, "ack_wait": 1_000_000 }))
         .await;
-    let mut selected = admin.assert(&topology, DriftMode::Report).await.unwrap();
-    selected.retain(|drift| ["max_age", "ack_wait"].contains(&drift.field));
+    let mut selected = admin.assert(&topology).await.unwrap();
+    selected.retain(|drift| ["max_age", "ack_wait"].contains(&drift.setting.as_str()));
     let expected_drift = |reconciled| {
         [
             ("EVENTS", "subjects", false),
@@ -521,9 +527,9 @@ async fn fixes_only_the_selected_drift() {
             ("EVENTS/n1_mail", "max_deliver", false),
         ]
     };
-    assert_eq!(fields(&admin.reconcile(&topology, &[]).await.unwrap()), expected_drift(false));
+    assert_eq!(fields(&admin.compare(&topology).await.unwrap()), expected_drift(false));
     assert_eq!(fields(&admin.reconcile(&topology, &selected).await.unwrap()), expected_drift(true));
-    let remaining = admin.assert(&topology, DriftMode::Report).await.unwrap();
+    let remaining = admin.assert(&topology).await.unwrap();
     let remaining = fields(&remaining);
     assert_eq!(remaining, [expected_drift(false)[0], expected_drift(false)[3]]);
 }
@@ -533,12 +539,12 @@ async fn fixes_only_the_selected_drift() {
 async fn ephemeral_consumer_keeps_its_inactive_threshold() {
     let (_server, admin, raw) = start().await;
     let topology = only(StreamName::Events);
-    admin.assert(&topology, DriftMode::Report).await.unwrap();
+    admin.assert(&topology).await.unwrap();
     let hour = 3_600_000_000_000_u64;
     let ephemeral = json!({ "durable_name": null, "inactive_threshold": hour });
     raw.recreate_consumer("EVENTS", "n1_mail", &ephemeral).await;
-    let mut selected = admin.assert(&topology, DriftMode::Report).await.unwrap();
-    selected.retain(|drift| drift.field == "inactive_threshold");
+    let mut selected = admin.assert(&topology).await.unwrap();
+    selected.retain(|drift| drift.setting.as_str() == "inactive_threshold");
     assert_eq!(selected.len(), 1);
     let drift = admin.reconcile(&topology, &selected).await.unwrap();
     assert!(drift.iter().all(|drift| !drift.reconciled), "{drift:?}");

@@ -11,7 +11,8 @@ use async_nats::{Client, HeaderMap, Request, RequestErrorKind};
 use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_core::port::{
-    Administration as _, ConsumerState, Drift, DriftMode, ErrorKind, Operation, TransportError,
+    Administration as _, ConsumerState, Drift, ErrorKind, LogAdministration as _, Operation,
+    TransportError,
 };
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::topology::{ConsumerRef, StreamName, StreamSpec, Topology};
@@ -56,7 +57,8 @@ fn consumer(stream: StreamName, name: &str) -> ConsumerRef {
 
 /// Returns the resource, the field and whether it was fixed.
 fn fields(drift: &[Drift]) -> Vec<(&str, &str, bool)> {
-    drift.iter().map(|drift| (drift.object.as_str(), drift.field, drift.reconciled)).collect()
+    let name = |drift: &Drift| &*drift.resource.to_string().leak();
+    drift.iter().map(|drift| (name(drift), drift.setting.as_str(), drift.reconciled)).collect()
 }
 
 /// Returns the state of a consumer with a backlog and no subscriber.
@@ -85,6 +87,12 @@ async fn client(server: &NatsServer) -> Client {
 async fn connect(server: &NatsServer) -> Admin<Recorder> {
     let recorder = Recorder { client: client(server).await, requests: Mutex::default() };
     Admin::new(recorder)
+}
+
+impl<R: Requester> Admin<R> {
+    async fn converge(&self, topology: &Topology) -> Result<Vec<Drift>, TransportError> {
+        mesh_tests::topology::converge(self, topology).await
+    }
 }
 
 /// Sends API requests and records their subjects.

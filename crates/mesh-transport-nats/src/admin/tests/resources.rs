@@ -11,7 +11,7 @@ use super::*;
 #[ignore = "requires a broker"]
 async fn creates_everything_and_then_only_reads() {
     let (_server, admin, raw) = start().await;
-    assert_eq!(admin.assert(&topology(), DriftMode::Report).await.unwrap(), []);
+    assert_eq!(admin.assert(&topology()).await.unwrap(), []);
     let names = raw.api("STREAM.NAMES", Value::Null).await;
     let names: Vec<_> = names["streams"].as_array().unwrap().iter().collect();
     assert_eq!(names, ["ADVISORIES", "BUILDS", "CONTROL", "EVENTS", "EVENTS_DEAD", "NODES"]);
@@ -22,14 +22,12 @@ async fn creates_everything_and_then_only_reads() {
     }
 
     let before = raw.stream("EVENTS").await["config"].clone();
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
-        admin.api.requester.requests.lock().clear();
-        assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
-        let requests = admin.api.requester.requests.lock().clone();
-        assert_eq!(requests.len(), 6 + 4);
-        for subject in requests {
-            assert!(subject.contains(".INFO."), "{subject} is not a read");
-        }
+    admin.api.requester.requests.lock().clear();
+    assert_eq!(admin.assert(&topology()).await.unwrap(), []);
+    let requests = admin.api.requester.requests.lock().clone();
+    assert_eq!(requests.len(), 6 + 4);
+    for subject in requests {
+        assert!(subject.contains(".INFO."), "{subject} is not a read");
     }
     assert_eq!(raw.stream("EVENTS").await["config"], before);
 }
@@ -38,12 +36,10 @@ async fn creates_everything_and_then_only_reads() {
 #[ignore = "requires a broker"]
 async fn preserves_messages_and_reports_stream_state() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology()).await.unwrap();
     raw.append_all("mesh.events.shop.sold", &["1", "2", "3"]).await;
     raw.append_all("mesh.control.n1.report", &["1"]).await;
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
-        assert_eq!(admin.assert(&topology(), mode).await.unwrap(), []);
-    }
+    assert_eq!(admin.assert(&topology()).await.unwrap(), []);
     let events = admin.inspect(StreamName::Events).await.unwrap().unwrap();
     let bytes = events.bytes;
     assert!(bytes.is_some_and(|bytes| bytes > 0));
@@ -69,14 +65,14 @@ async fn preserves_messages_and_reports_stream_state() {
 #[ignore = "requires a broker"]
 async fn creates_consumer_on_existing_stream_outside_topology() {
     let (_server, admin, _) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
     let mail = consumer(StreamName::Events, "n1_mail");
     assert!(admin.retire(&mail).await.unwrap());
     let spec = topology().consumer(&mail).cloned();
     let consumer_only = Topology::new();
     let consumer_only = StreamName::ALL.into_iter().fold(consumer_only, Topology::without_stream);
     let consumer_only = consumer_only.with_consumer(spec.unwrap());
-    assert_eq!(admin.assert(&consumer_only, DriftMode::Reconcile).await.unwrap(), []);
+    assert_eq!(admin.converge(&consumer_only).await.unwrap(), []);
     assert!(admin.inspect_consumer(&mail).await.unwrap().is_some());
 }
 
@@ -86,11 +82,11 @@ async fn concurrent_controllers_agree() {
     let (server, first, _) = start().await;
     let admins = [first, connect(&server).await, connect(&server).await];
     let topology = (0..20).fold(topology(), |all, number| with_module(all, &format!("m{number}")));
-    let [a, b, c] = admins.each_ref().map(|admin| admin.assert(&topology, DriftMode::Reconcile));
+    let [a, b, c] = admins.each_ref().map(|admin| admin.converge(&topology));
     let (a, b, c) = tokio::join!(a, b, c);
     assert_eq!([a.unwrap(), b.unwrap(), c.unwrap()], [vec![], vec![], vec![]]);
     for admin in &admins {
-        assert_eq!(admin.assert(&topology, DriftMode::Report).await.unwrap(), []);
+        assert_eq!(admin.assert(&topology).await.unwrap(), []);
     }
 }
 
@@ -100,15 +96,16 @@ async fn conflicting_controllers_report_drift() {
     let (server, one, _) = start().await;
     let other = connect(&server).await;
     let small = events_with(|events| events.max_bytes = 1_000_000);
-    for mode in [DriftMode::Report, DriftMode::Reconcile] {
+    // They race to create the stream, and then to update it.
+    for _ in 0..2 {
         let large = only(StreamName::Events);
-        let asserted = tokio::join!(one.assert(&small, mode), other.assert(&large, mode));
+        let asserted = tokio::join!(one.converge(&small), other.converge(&large));
         for drift in [asserted.0.unwrap(), asserted.1.unwrap()] {
-            assert!(drift.iter().all(|drift| drift.field == "max_bytes"), "{drift:?}");
+            assert!(drift.iter().all(|drift| drift.setting.as_str() == "max_bytes"), "{drift:?}");
         }
     }
-    let drift = one.assert(&small, DriftMode::Reconcile).await.unwrap();
-    let remaining = one.assert(&small, DriftMode::Report).await.unwrap();
+    let drift = one.converge(&small).await.unwrap();
+    let remaining = one.assert(&small).await.unwrap();
     assert!(remaining.is_empty() && drift.len() <= 1, "{:?} {remaining:?}", fields(&drift));
 }
 
@@ -120,7 +117,7 @@ async fn full_tier_creates_five_hundred_consumers() {
         .fold(only(StreamName::Events), |all, number| with_module(all, &format!("m{number}")));
     // Sequential requests with 50 ms of latency would take 25 s.
     for _ in 0..2 {
-        let asserting = admin.assert(&topology, DriftMode::Reconcile);
+        let asserting = admin.converge(&topology);
         let drift = tokio::time::timeout(Duration::from_secs(60), asserting).await;
         assert_eq!(drift.expect("timed out").unwrap(), []);
     }
@@ -138,7 +135,7 @@ fn select(config: &Value, keys: &Value) -> Value {
 #[ignore = "requires a broker"]
 async fn streams_match_the_protocol() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology()).await.unwrap();
     let common = json!({
         "storage": "file", "num_replicas": 1, "discard": "new", "max_msgs": -1,
         "duplicate_window": 120_000_000_000_u64, "allow_direct": false, "mirror_direct": false,
@@ -217,7 +214,7 @@ async fn streams_match_the_protocol() {
 #[ignore = "requires a broker"]
 async fn consumers_match_the_protocol() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology()).await.unwrap();
     let common = json!({
         "ack_policy": "explicit", "replay_policy": "instant",
         "flow_control": null, "idle_heartbeat": null, "backoff": null, "headers_only": null,
@@ -278,7 +275,7 @@ async fn consumers_match_the_protocol() {
 #[ignore = "requires a broker"]
 async fn other_streams_deny_rollup_and_only_events_allow_purge() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology()).await.unwrap();
     for (stream, subject) in [
         (StreamName::Control, "mesh.control.n1.report"),
         (StreamName::Builds, "mesh.build.request"),
@@ -328,12 +325,12 @@ async fn second_work_queue_consumer_is_invalid() {
     });
     raw.api("STREAM.CREATE.BUILDS", bare).await;
     raw.configure_consumer("create", "BUILDS", "unmanaged", unmanaged).await;
-    let error = admin.assert(&wide, DriftMode::Reconcile).await.unwrap_err();
+    let error = admin.converge(&wide).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
     assert!(error.to_string().contains("unique"), "{error}");
     raw.consumer("BUILDS", "unmanaged").await;
     // The consumer limit is reached.
-    let error = admin.assert(&only(StreamName::Builds), DriftMode::Reconcile).await.unwrap_err();
+    let error = admin.converge(&only(StreamName::Builds)).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
     assert!(error.to_string().contains("maximum consumers"), "{error}");
 }
@@ -344,7 +341,7 @@ async fn overlap_with_unmanaged_stream_fails() {
     let (_server, admin, raw) = start().await;
     let unmanaged = json!({ "name": "UNMANAGED", "subjects": ["mesh.events.>"] });
     raw.api("STREAM.CREATE.UNMANAGED", unmanaged).await;
-    let error = admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap_err();
+    let error = admin.converge(&only(StreamName::Events)).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Broker, Some("EVENTS")));
     assert!(error.to_string().contains("overlap"), "{error}");
 }
@@ -354,10 +351,10 @@ async fn overlap_with_unmanaged_stream_fails() {
 async fn insufficient_storage_fails_create_and_skips_update() {
     let (_server, admin, _) = start().await;
     let huge = events_with(|events| events.max_bytes = 1 << 50);
-    let error = admin.assert(&huge, DriftMode::Reconcile).await.unwrap_err();
+    let error = admin.converge(&huge).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Full, Some("EVENTS")));
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
-    let drift = admin.assert(&huge, DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
+    let drift = admin.converge(&huge).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_bytes", false)]);
 }
 
@@ -366,7 +363,7 @@ async fn insufficient_storage_fails_create_and_skips_update() {
 async fn invalid_topology_fails_before_any_request() {
     let (_server, admin, _) = start().await;
     let assert_invalid = async |topology: &Topology, resource: &str| {
-        let error = admin.assert(topology, DriftMode::Reconcile).await.unwrap_err();
+        let error = admin.converge(topology).await.unwrap_err();
         assert_eq!(
             (error.kind(), error.subject()),
             (ErrorKind::Invalid, Some(resource)),
@@ -426,7 +423,7 @@ async fn consumer_of_missing_stream_is_not_found() {
     let (_server, admin, _) = start().await;
     let mail = topology().consumer(&consumer(StreamName::Events, "n1_mail")).unwrap().clone();
     let topology = only(StreamName::Builds).with_consumer(mail);
-    let error = admin.assert(&topology, DriftMode::Reconcile).await.unwrap_err();
+    let error = admin.converge(&topology).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::NotFound, Some("EVENTS/n1_mail")));
     assert_eq!(admin.inspect(StreamName::Builds).await.unwrap(), None);
 }
@@ -436,7 +433,7 @@ async fn consumer_of_missing_stream_is_not_found() {
 async fn lists_managed_and_unmanaged_resources() {
     let (_server, admin, raw) = start().await;
     assert_eq!(admin.list().await.unwrap(), []);
-    admin.assert(&topology(), DriftMode::Report).await.unwrap();
+    admin.assert(&topology()).await.unwrap();
     raw.api("STREAM.CREATE.ORDERS", json!({ "name": "ORDERS", "subjects": ["orders.>"] })).await;
     let pull_config = json!({ "durable_name": "Unmanaged", "ack_policy": "explicit" });
     raw.configure_consumer("create", "EVENTS", "Unmanaged", pull_config).await;
@@ -462,7 +459,7 @@ const SOLD: &str = "mesh.events.shop.sold";
 #[ignore = "requires a broker"]
 async fn read_returns_a_message_near_the_size_limit() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
     let large = vec![b'x'; 970_000];
     raw.append(SOLD, &[("Nats-Msg-Id", "7")], large.clone()).await.unwrap();
     let read = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap().unwrap();
@@ -479,7 +476,7 @@ async fn read_of_missing_message_returns_none() {
     assert_eq!((absent.kind(), absent.subject()), (ErrorKind::NotFound, Some("EVENTS")));
     let absent = admin.read(StreamName::Events, Position::Sequence(0)).await.unwrap_err();
     assert_eq!(absent.kind(), ErrorKind::NotFound);
-    admin.assert(&topology(), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology()).await.unwrap();
     raw.append_all(SOLD, &["1"]).await;
     for position in [
         Position::Sequence(0),
@@ -498,7 +495,7 @@ async fn read_of_missing_message_returns_none() {
 #[ignore = "requires a broker"]
 async fn message_with_an_overlong_subject_is_read_as_malformed() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(StreamName::Events), DriftMode::Reconcile).await.unwrap();
+    admin.converge(&only(StreamName::Events)).await.unwrap();
     raw.append(&format!("mesh.events.shop.{}", "x".repeat(300)), &[], "1").await.unwrap();
     let read = admin.read(StreamName::Events, Position::Sequence(1)).await.unwrap().unwrap();
     assert_eq!((read.message.subject().as_str(), read.malformed), ("mesh.events.shop.?", true));
@@ -506,7 +503,7 @@ async fn message_with_an_overlong_subject_is_read_as_malformed() {
 
 /// Reconciles with retries: a busy cluster can temporarily fail to place replicas.
 async fn reconcile(admin: &Admin<Recorder>, topology: &Topology) -> Vec<Drift> {
-    let attempt = async || match admin.assert(topology, DriftMode::Reconcile).await {
+    let attempt = async || match admin.converge(topology).await {
         Err(error) if error.is_retryable() => Err(error),
         drift => Ok(drift.unwrap()),
     };

@@ -112,7 +112,7 @@ async fn malformed_response_is_a_broker_error() {
         let script = |subject| Script::raw([(subject, response.to_owned())]);
         let reference = consumer(StreamName::Nodes, "n1");
         let errors = [
-            script(INFO).assert(&nodes(), DriftMode::Reconcile).await.err(),
+            script(INFO).converge(&nodes()).await.err(),
             script(INFO).inspect(StreamName::Nodes).await.err(),
             script(INFO_N1).inspect_consumer(&reference).await.err(),
             script("STREAM.MSG.GET.NODES")
@@ -182,7 +182,7 @@ async fn lost_create_race_compares_instead() {
         (CREATE_N1, error(400, 10148, "consumer already exists")),
         (INFO_N1, consumer_with(&json!({ "ack_wait": 7 }))),
     ]);
-    let drift = admin.assert(&nodes(), DriftMode::Report).await.unwrap();
+    let drift = admin.assert(&nodes()).await.unwrap();
     assert_eq!(fields(&drift), [("NODES", "max_bytes", false), ("NODES/n1", "ack_wait", false)]);
     assert_eq!((&*drift[1].expected, &*drift[1].found), ("30s", "7ns"));
     assert!(admin.api.requester.is_done());
@@ -197,13 +197,14 @@ async fn concurrent_deletion_is_an_error() {
         (CREATE, name_in_use),
         (INFO, error(404, 10059, "stream not found")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
+    let failure = admin.converge(&nodes()).await.unwrap_err();
     assert_eq!(failure.kind(), ErrorKind::Broker);
     let admin = Script::admin([
         (INFO, stream_with(&json!({ "max_bytes": 7 }))),
+        (INFO, stream_with(&json!({ "max_bytes": 7 }))),
         (UPDATE, error(404, 10059, "stream not found")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
+    let failure = admin.converge(&without_consumers()).await.unwrap_err();
     assert_eq!(failure.kind(), ErrorKind::NotFound);
 }
 
@@ -211,9 +212,10 @@ async fn concurrent_deletion_is_an_error() {
 async fn unavailable_server_is_an_error_and_not_drift() {
     let admin = Script::admin([
         (INFO, stream_with(&json!({ "max_bytes": 7 }))),
+        (INFO, stream_with(&json!({ "max_bytes": 7 }))),
         (UPDATE, error(503, 10008, "JetStream system temporarily unavailable")),
     ]);
-    let failure = admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap_err();
+    let failure = admin.converge(&without_consumers()).await.unwrap_err();
     assert_eq!((failure.kind(), failure.is_retryable()), (ErrorKind::NoQuorum, true));
     assert!(admin.api.requester.is_done());
 }
@@ -226,6 +228,7 @@ async fn rejected_update_is_retried_one_setting_at_a_time() {
     let third = json!({ "allow_direct": true });
     let admin = Script::admin([
         (INFO, stream_with(&before)),
+        (INFO, stream_with(&before)),
         (UPDATE, rejected.clone()),
         // max_bytes (which needs max_consumers first), max_consumers, allow_direct.
         (UPDATE, rejected.clone()),
@@ -236,7 +239,7 @@ async fn rejected_update_is_retried_one_setting_at_a_time() {
         (UPDATE, rejected.clone()),
         (UPDATE, rejected),
     ]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&without_consumers()).await.unwrap();
     let expected_drift = [("max_bytes", true), ("max_consumers", true), ("allow_direct", false)];
     assert_eq!(
         fields(&drift),
@@ -248,13 +251,13 @@ async fn rejected_update_is_retried_one_setting_at_a_time() {
 #[tokio::test]
 async fn ignored_update_is_not_reported_as_fixed() {
     let drifted = stream_with(&json!({ "allow_direct": true }));
-    let admin = Script::admin([(INFO, drifted.clone()), (UPDATE, drifted.clone())]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
+    let admin = Script::admin([INFO, INFO, UPDATE].map(|endpoint| (endpoint, drifted.clone())));
+    let drift = admin.converge(&without_consumers()).await.unwrap();
     assert_eq!(fields(&drift), [("NODES", "allow_direct", false)]);
     // The same applies to a new stream.
     let absent = error(404, 10059, "stream not found");
     let admin = Script::admin([(INFO, absent), (CREATE, drifted)]);
-    let drift = admin.assert(&without_consumers(), DriftMode::Reconcile).await.unwrap();
+    let drift = admin.assert(&without_consumers()).await.unwrap();
     assert_eq!(fields(&drift), [("NODES", "allow_direct", false)]);
 }
 
@@ -272,7 +275,7 @@ async fn server_defaults_are_not_drift() {
         "filter_subject": "mesh.node.n1.declare",
     });
     let admin = Script::admin([(INFO, stream_with(&filled)), (INFO_N1, consumer_with(&consumer))]);
-    assert_eq!(admin.assert(&nodes(), DriftMode::Reconcile).await.unwrap(), []);
+    assert_eq!(admin.converge(&nodes()).await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -293,23 +296,25 @@ async fn subject_counts_are_paged() {
     let first = info(json!({ "a": 1, "b": 2 }));
     let admin = Script::admin([
         (EVENTS, info(Value::Null)),
+        (EVENTS, info(Value::Null)),
         (EVENTS, first.clone()),
         (EVENTS, info(json!({ "c": 2_999_997 }))),
     ]);
-    let drift = admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    let drift = admin.converge(&topology).await.unwrap();
     assert_eq!(fields(&drift), [("EVENTS", "max_messages_per_subject", false)]);
     let bodies = admin.api.requester.requests.lock().clone();
-    assert_eq!(bodies[1], json!({ "subjects_filter": ">", "offset": 0 }));
-    assert_eq!(bodies[2], json!({ "subjects_filter": ">", "offset": 2 }));
+    assert_eq!(bodies[2], json!({ "subjects_filter": ">", "offset": 0 }));
+    assert_eq!(bodies[3], json!({ "subjects_filter": ">", "offset": 2 }));
     // An empty page ends the scan.
     let updated = json!({ "config": {} });
     let admin = Script::admin([
+        (EVENTS, info(Value::Null)),
         (EVENTS, info(Value::Null)),
         (EVENTS, first),
         (EVENTS, info(Value::Null)),
         ("STREAM.UPDATE.EVENTS", updated),
     ]);
-    admin.assert(&topology, DriftMode::Reconcile).await.unwrap();
+    admin.converge(&topology).await.unwrap();
     assert!(admin.api.requester.is_done());
 }
 

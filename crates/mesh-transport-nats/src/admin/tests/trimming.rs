@@ -18,7 +18,7 @@ async fn floor(admin: &Admin<Recorder>, name: &str) -> (Vec<String>, u64) {
 #[ignore = "requires a broker"]
 async fn ack_floor_waits_for_a_delayed_nak_and_passes_an_exhausted_message() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(EVENTS), DriftMode::Report).await.unwrap();
+    admin.assert(&only(EVENTS)).await.unwrap();
     raw.update_consumer("EVENTS", "n1_mail", &json!({ "max_deliver": 2 })).await;
     raw.append_all(SOLD, &["1"]).await;
     let mut deliveries = raw.pull("n1_mail", 10).await;
@@ -38,7 +38,7 @@ async fn ack_floor_waits_for_a_delayed_nak_and_passes_an_exhausted_message() {
 #[ignore = "requires a broker"]
 async fn ack_floors_of_unmanaged_consumers_are_conservative() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(EVENTS), DriftMode::Report).await.unwrap();
+    admin.assert(&only(EVENTS)).await.unwrap();
     raw.append_all(SOLD, &["1"]).await;
     let too_long = format!("{SOLD}.{}", "x".repeat(300));
     for (name, changes, filter, sequence) in [
@@ -64,7 +64,7 @@ async fn purge_keeps_the_backlog_of_other_subjects() {
     let node = "n1".parse().unwrap();
     let module = "crm".parse().unwrap();
     let topology = only(EVENTS).with_module(&node, &module, &consumes).unwrap();
-    admin.assert(&topology, DriftMode::Report).await.unwrap();
+    admin.assert(&topology).await.unwrap();
     raw.append_all(SOLD, &["1"]).await;
     raw.append_all("mesh.events.shop.closed", &["2"]).await;
     raw.append_all(SOLD, &["3", "4"]).await;
@@ -80,7 +80,7 @@ async fn purge_keeps_the_backlog_of_other_subjects() {
 #[ignore = "requires a broker"]
 async fn backlog_is_reported_after_failed_deliveries() {
     let (_server, admin, raw) = start().await;
-    admin.assert(&only(EVENTS), DriftMode::Report).await.unwrap();
+    admin.assert(&only(EVENTS)).await.unwrap();
     raw.append_all(SOLD, &["x"; 120]).await;
     // Each subscriber leaves after one event, so the rest of its batch is not delivered.
     for _ in 0..20 {

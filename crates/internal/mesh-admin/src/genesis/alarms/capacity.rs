@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::port::{AckFloor, Administration, Connection, Resource, TransportError};
+use mesh_core::port::{AckFloor, Connection, LogAdministration, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::topology::{EventLimits, StreamName, Topology};
 
@@ -92,7 +92,7 @@ pub(crate) async fn trimming(
     connection: &Connection,
     listed: Vec<AckFloor>,
 ) -> Result<Vec<Alarm>, TransportError> {
-    let admin = &**connection.administration()?;
+    let admin = &**connection.require_log()?;
     let events = Log::inspect(admin, StreamName::Events).await?;
     let mut alarms = Vec::new();
     let mut floors = Floors::new(events.created);
@@ -128,7 +128,7 @@ pub(crate) async fn trimming(
 
 /// Names the consumer with the largest backlog on the `full` subjects, unless it is negligible.
 async fn largest_backlog(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     topology: &Topology,
     consumers: &[AckFloor],
     full: &BTreeMap<Subject, u64>,

@@ -3,29 +3,31 @@
 use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
-use mesh_core::port::{Administration, Position, TransportError};
+use mesh_core::port::{
+    Administration, Drift, LogAdministration, Position, Setting, TransportError,
+};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{AmqpArgument, StreamName, Topology};
+use mesh_core::topology::{StreamName, Topology};
 
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind, Cause};
 use crate::genesis::floors::event_consumers;
 use crate::genesis::plan::streams_only;
 use crate::genesis::resources::DeadLetters;
-use crate::genesis::run::{Report, SkippedCheck, if_supported};
+use crate::genesis::run::{Report, SkippedCheck};
 
 /// The time within which maintenance normally forwards a failure record.
 const FORWARDING_TIME: Duration = Duration::from_secs(5);
 
 /// Returns an alarm if failure records are overdue, or if no dead letter shows that events failed.
 pub(crate) async fn waiting_records(
-    admin: &dyn Administration,
+    admin: &dyn LogAdministration,
     letters: &DeadLetters,
     now: Timestamp,
 ) -> Result<Option<Alarm>, TransportError> {
-    let state = if_supported(admin.inspect(StreamName::Advisories).await)?.flatten();
+    let state = admin.inspect(StreamName::Advisories).await?;
     let Some(state) = state.filter(|state| state.messages > 0) else { return Ok(None) };
     let oldest = admin.read(StreamName::Advisories, Position::Next { from: 1, filter: None });
-    let Some(oldest) = if_supported(oldest.await)?.flatten() else { return Ok(None) };
+    let Some(oldest) = oldest.await? else { return Ok(None) };
     let age = now.saturating_since(oldest.time);
     if age < FORWARDING_TIME && letters.count != Some(0) {
         return Ok(None);
@@ -61,10 +63,14 @@ pub(crate) async fn exchanges(
         report.unsupported.push(SkippedCheck::Policies);
     }
     let queues = streams_only(topology.stream(StreamName::Events)).with_consumers(others);
-    let mut drift = admin.reconcile(&queues, &[]).await?;
-    drift
-        .retain(|drift| drift.field == AmqpArgument::DEAD_LETTER_EXCHANGE && drift.found == "none");
-    Ok(drift.iter().map(|drift| Alarm::no_dead_letter_argument(&drift.object)).collect())
+    let mut drift = admin.compare(&queues).await?;
+    drift.retain(|drift| {
+        drift.setting == Setting::DeadLetterExchange && drift.found == Drift::UNSET
+    });
+    Ok(drift
+        .iter()
+        .map(|drift| Alarm::no_dead_letter_argument(&drift.resource.to_string()))
+        .collect())
 }
 
 /// Returns the alarms about new dead letters, and about the aged-out events that they report.

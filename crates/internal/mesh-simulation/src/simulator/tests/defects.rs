@@ -51,9 +51,9 @@ pub(crate) fn inject(defect: Defect) -> ConnectionWrapper {
         let clock = Arc::clone(inner.clock());
         let outer = Connection::new(principal, clock, port.clone());
         let outer = outer.with_streams(port.clone()).with_requests(port);
-        match inner.administration() {
-            Ok(administration) => outer.with_administration(Arc::clone(administration)),
-            Err(_) => outer,
+        match inner.log() {
+            Some(log) => outer.with_log(Arc::clone(log)),
+            None => outer,
         }
     })
 }
