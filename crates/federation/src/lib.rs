@@ -36,7 +36,6 @@ mod state;
 mod test_network;
 #[cfg(test)]
 mod testing;
-mod warnings;
 
 pub use direct::{DirectError, DirectErrorKind, DirectRoute};
 pub use event::EventError;

@@ -41,3 +41,6 @@ pub mod cutover;
 pub mod declaration;
 #[doc(hidden)]
 pub mod text;
+
+#[doc(hidden)]
+pub mod log_limit;

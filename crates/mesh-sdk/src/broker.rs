@@ -5,27 +5,27 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use mesh_core::event::{DeliverySettings, EventPattern, PatternError, RetryPolicy};
 use mesh_core::identity::Principal;
-use mesh_core::name::{EventName, ModuleName, ProvisionName};
-use mesh_core::port::{self, Connection, ErrorKind, Operation, SubscriberState, TransportError};
+use mesh_core::name::{EventName, ModuleName};
+use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;
 use mesh_core::tool::ToolRef;
-use mesh_manifest::{ModuleManifest, Provision};
+use mesh_manifest::ModuleManifest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, Semaphore};
 use tracing::Instrument as _;
 
+use crate::consumer::Consumer;
 use crate::dedup::MemoryDedupStore;
-use crate::dispatch::Dispatcher;
 use crate::error::BuildError;
 use crate::observe::{HandlerWrapper, Observer, Propagator, describe_metrics, operation_span};
 use crate::ready::ReadySignal;
-use crate::retry::TIMEOUT_MARGIN;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
-use crate::subscribe::RunningConsumer;
-use crate::worker::{Status, Worker};
+use crate::settings::Settings;
+use crate::timeout::TIMEOUT_MARGIN;
+use crate::worker::{ShutdownReport, Status, Worker};
 
 /// The longest wait for the broker to confirm that it sends no further calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ pub(crate) struct Inner {
     pub(crate) observer: Arc<Observer>,
     pub(crate) dedup_store: Arc<dyn DedupStore>,
     /// The module's consumer, which the first `subscribe` starts.
-    pub(crate) consumer: OnceCell<RunningConsumer>,
+    pub(crate) consumer: OnceCell<Consumer>,
     pub(crate) tools: ServedTools,
     pub(crate) state: Mutex<State>,
     /// Present until the module has told its host that it is ready.
@@ -84,30 +84,6 @@ pub(crate) enum State {
     /// The workers are stopping. Running handlers can still publish and call.
     Draining,
     Closed,
-}
-
-/// The outcome of the work that was in flight when a [`Broker`] was closed.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ShutdownReport {
-    /// Handlers that finished, and buffered messages that reached the server.
-    pub finished: u64,
-    /// Events and calls that were released unhandled. The events will be redelivered.
-    pub released: u64,
-    /// Outgoing messages that the transport accepted but that may not have reached the server.
-    pub lost: u64,
-    /// Whether the transport failed to close in time, in which case the counts may be too low.
-    pub timed_out: bool,
-}
-
-pub(crate) struct Settings {
-    pub(crate) emits: Vec<EventName>,
-    pub(crate) consumes: Vec<EventPattern>,
-    pub(crate) provides: Vec<Provision>,
-    pub(crate) requires: Vec<ProvisionName>,
-    pub(crate) delivery: DeliverySettings,
-    pub(crate) concurrency: usize,
-    pub(crate) publish_timeout: Duration,
 }
 
 /// A builder for [`Broker`], created by [`Broker::builder`].
@@ -240,17 +216,6 @@ impl<S: Scope> Broker<S> {
 }
 
 impl Inner {
-    /// Returns what the transport knows about the module's consumer, or else what the manifest says.
-    pub(crate) fn subscriber_state(&self, dispatcher: &Dispatcher) -> SubscriberState {
-        let consumer = dispatcher.current.lock().clone();
-        let known =
-            self.connection.streams().ok().and_then(|streams| streams.subscriber_state(&consumer));
-        known.unwrap_or_else(|| SubscriberState {
-            ordered: self.settings.delivery.ordered,
-            ..SubscriberState::default()
-        })
-    }
-
     /// Keeps `worker` until `close`. If closing has begun, the worker is dropped, which stops it.
     pub(crate) fn add_worker(
         &self,
@@ -277,8 +242,8 @@ impl Inner {
     /// Waits for the running handlers. The process may be killed meanwhile, which is not their fault.
     async fn stop_workers(&self, workers: Vec<Worker>, deadline: Duration) -> Vec<ShutdownReport> {
         let mark_runs = async {
-            if let Some(RunningConsumer { dispatcher, .. }) = self.consumer.get() {
-                dispatcher.runner.mark_stopping().await;
+            if let Some(consumer) = self.consumer.get() {
+                consumer.mark_stopping().await;
             }
             std::future::pending().await
         };
@@ -302,14 +267,13 @@ impl Inner {
         let clock = self.connection.clock();
         let remaining = deadline.saturating_sub(clock.monotonic()).max(Duration::from_millis(100));
         let limit = remaining.saturating_add(TIMEOUT_MARGIN);
-        let close_dispatcher = async {
-            if let Some(RunningConsumer { dispatcher, .. }) = self.consumer.get() {
-                dispatcher.registry.close();
-                port::timeout(&**clock, limit, dispatcher.runner.cancel_unfinished()).await;
+        let close_consumer = async {
+            if let Some(consumer) = self.consumer.get() {
+                port::timeout(&**clock, limit, consumer.close()).await;
             }
         };
         let close = port::timeout(&**clock, limit, self.connection.transport().close(remaining));
-        let ((), closed) = join(close_dispatcher, close).await;
+        let ((), closed) = join(close_consumer, close).await;
         match closed {
             Some(report) => {
                 shutdown.finished += report.flushed;

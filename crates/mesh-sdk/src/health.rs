@@ -5,60 +5,13 @@ use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt as _;
 use mesh_core::name::ToolName;
-use mesh_core::port::{
-    ConnectionState, CutoverState, ErrorKind, Operation, SubscriberState, TransportError,
-};
+use mesh_core::port::{ConnectionState, CutoverState};
 use mesh_core::subject::Filter;
-use mesh_core::topology::{Topology, is_lavinmq};
 
 use crate::broker::{Broker, State};
-use crate::runner::Handler;
+use crate::consumer::Consumer;
 use crate::scope::Scope;
-use crate::subscribe::RunningConsumer;
-
-/// Explains a full window on `broker`, which is a product name and version.
-pub(crate) fn window_full(broker: Option<&str>, is_ordered: bool) -> &'static str {
-    if broker.is_some_and(is_lavinmq) && !is_ordered {
-        "failing events have filled the window, so no new event is delivered; fix their handler, \
-        because `max_in_flight` cannot raise the window beyond 1,024 on LavinMQ"
-    } else {
-        "failing events have filled `max_in_flight`, so no new event is delivered; fix their \
-        handler, or raise the limit under `[delivery]`"
-    }
-}
-
-/// Whether a subscription or a served tool is receiving messages.
-///
-/// If it is not, the error's [kind](TransportError::kind) gives the reason: `NotFound` for a
-/// deleted consumer, `Denied` for a revoked permission, `Full` if failing events have filled
-/// `max_in_flight`, `Disconnected`, or `Closed`.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum SubscriptionState {
-    /// The broker is delivering messages.
-    Active,
-    /// Delivery has stopped, and the SDK is trying to restore it.
-    Lost(TransportError),
-    /// Delivery has stopped permanently.
-    Closed(TransportError),
-}
-
-impl SubscriptionState {
-    /// Returns whether the broker is delivering messages.
-    #[must_use]
-    pub fn is_active(&self) -> bool {
-        matches!(self, Self::Active)
-    }
-
-    /// Returns the reason why delivery has stopped.
-    #[must_use]
-    pub fn error(&self) -> Option<&TransportError> {
-        match self {
-            Self::Active => None,
-            Self::Lost(error) | Self::Closed(error) => Some(error),
-        }
-    }
-}
+use crate::worker::SubscriptionState;
 
 /// A snapshot of a broker's state. A closed broker has no subscriptions and no tools.
 #[derive(Debug, Clone)]
@@ -164,93 +117,29 @@ impl<S: Scope> Broker<S> {
         let tools = (inner.tools.lock().iter())
             .filter_map(|(tool, status)| Some((tool.clone(), status.as_ref()?.state())))
             .collect();
-        let mut health = Health {
+        let consumer = inner.consumer.get().map(Consumer::health).unwrap_or_default();
+        Health {
             connection: inner.connection.transport().states().next().now_or_never().flatten(),
             cutover: inner.connection.transport().cutover(),
-            subscriptions: BTreeMap::new(),
+            subscriptions: consumer.subscriptions,
             tools,
             draining: matches!(*inner.state.lock(), State::Draining),
             expired_calls: inner.observer.expired_calls.load(Ordering::Relaxed),
             failed_replies: inner.observer.failed_replies.load(Ordering::Relaxed),
             refused_messages: inner.observer.refused_messages.load(Ordering::Relaxed),
             refusing_all_events: inner.observer.is_refusing_all_events(),
-            events_awaiting_handler: 0,
-            events_awaiting_retry: 0,
-            blocked: false,
-            outage: false,
+            events_awaiting_handler: consumer.awaiting_handler,
+            events_awaiting_retry: consumer.awaiting_retry,
+            blocked: consumer.is_blocked,
+            outage: consumer.is_outage,
             handlers_cannot_publish: inner.observer.handlers_cannot_publish(),
-            standby: false,
-            ordering_blocked_events: 0,
+            standby: consumer.is_standby,
+            ordering_blocked_events: consumer.awaiting_key,
             interrupted_events: inner.observer.interrupted_events.load(Ordering::Relaxed),
             timed_out_handlers: inner.observer.timed_out_handlers.load(Ordering::Relaxed),
-            stalled: false,
-            events_awaiting_store: 0,
-            events_awaiting_dead_letter: 0,
-        };
-        if let Some(RunningConsumer { dispatcher, status }) = inner.consumer.get() {
-            let mut consumer = inner.subscriber_state(dispatcher);
-            health.events_awaiting_retry = dispatcher.waiting_retries();
-            let has_retries = health.events_awaiting_retry > 0;
-            let is_full = consumer.full || dispatcher.pool.is_out_of_memory();
-            health.blocked = has_retries && is_full && dispatcher.pool.has_free_handler();
-            health.outage = has_retries && dispatcher.runner.is_outage();
-            if health.blocked && consumer.full {
-                let error = TransportError::new(ErrorKind::Full, Operation::Consume);
-                consumer.error.get_or_insert(error.with_detail(dispatcher.window_full));
-            }
-            for handler in dispatcher.registry.handlers() {
-                let state = match (status.state(), delivery_error(&handler, &consumer)) {
-                    (SubscriptionState::Active, Some(error)) => SubscriptionState::Lost(error),
-                    (state, _) => state,
-                };
-                health.subscriptions.insert(handler.name.clone(), state);
-            }
-            health.standby = consumer.standby;
-            health.events_awaiting_handler = dispatcher.awaiting_handler.get();
-            health.ordering_blocked_events = dispatcher.ordering_blocked.get();
-            health.stalled = dispatcher.pool.is_stalled();
-            health.events_awaiting_store = dispatcher.runner.awaiting_store.get();
-            health.events_awaiting_dead_letter = dispatcher.awaiting_dead_letter.get();
-        }
-        health
-    }
-}
-
-/// Returns why an open subscription does not deliver what `handler` expects.
-pub(crate) fn delivery_error(
-    handler: &Handler,
-    consumer: &SubscriberState,
-) -> Option<TransportError> {
-    let is_missing = |filter| {
-        let wanted = Filter::new(Topology::events(filter).to_string()).ok();
-        wanted
-            .zip(consumer.filters.as_ref())
-            .is_some_and(|(wanted, filters)| !filters.iter().any(|filter| filter.contains(&wanted)))
-    };
-    let detail = if handler.pattern.filters().iter().any(is_missing) {
-        "the consumer lacks this pattern; run `mesh apply` with the module's manifest"
-    } else if handler.key_fn.is_some() && !consumer.ordered {
-        "the consumer is no longer ordered; run `mesh apply` with the module's manifest"
-    } else {
-        return consumer.error.clone();
-    };
-    let error = TransportError::new(ErrorKind::NotFound, Operation::Consume);
-    Some(error.with_subject(&handler.name).with_detail(detail))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn larger_window_is_advised_only_where_it_has_an_effect() {
-        for (broker, is_ordered, is_advised) in [
-            ("LavinMQ 2.9.1", false, false),
-            ("LavinMQ 2.9.1", true, true),
-            ("RabbitMQ 4.2.5", false, true),
-        ] {
-            let text = window_full(Some(broker), is_ordered);
-            assert_eq!(text.contains("raise the limit"), is_advised, "{broker}: {text}");
+            stalled: consumer.is_stalled,
+            events_awaiting_store: consumer.awaiting_store,
+            events_awaiting_dead_letter: consumer.awaiting_dead_letter,
         }
     }
 }

@@ -3,29 +3,26 @@
 mod broker;
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 mod connect;
+mod consumer;
 mod cutover;
 mod decode;
 mod dedup;
-mod dispatch;
 mod error;
 mod event;
-mod failing_keys;
 mod health;
 mod keyed;
 mod observe;
 mod pointer;
-mod pool;
 pub mod provision;
 mod publish;
 mod ready;
-mod registry;
 mod request;
-mod retry;
-mod runner;
 mod scope;
 mod serve;
+mod settings;
 mod subscribe;
 mod subscribe_options;
+mod timeout;
 mod worker;
 
 #[cfg(test)]
@@ -35,14 +32,14 @@ mod tests;
 #[doc = include_str!("../../../docs/reference/observability.md")]
 struct Observability;
 
-pub use broker::{Broker, BrokerBuilder, ShutdownReport};
+pub use broker::{Broker, BrokerBuilder};
 #[cfg(any(feature = "memory", feature = "nats", feature = "amqp"))]
 pub use connect::{ConnectError, connect, connect_without_store, credential_path};
 pub use cutover::CutoverConnection;
 pub use dedup::MemoryDedupStore;
 pub use error::{BuildError, HandleError, PublishError, RequestError, SubscribeError};
 pub use event::{HandlerError, ReceivedEvent};
-pub use health::{Health, SubscriptionState};
+pub use health::Health;
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
 pub use mesh_core::event::RetryPolicy;
@@ -67,6 +64,7 @@ pub use request::ToolRequest;
 pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};
 pub use serve::ToolCall;
 pub use subscribe_options::{Handlers, SubscribeOptions};
+pub use worker::{ShutdownReport, SubscriptionState};
 #[cfg(any(feature = "nats", feature = "amqp"))]
 pub use {
     connect::{connect_endpoint, connect_endpoint_with_store},

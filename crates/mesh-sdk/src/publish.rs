@@ -16,8 +16,8 @@ use tracing::Instrument as _;
 use crate::broker::Broker;
 use crate::error::PublishError;
 use crate::observe::{HandlerContext, operation_span};
-use crate::retry::{PUBLISH_BACKOFF, with_timeout};
 use crate::scope::{Events, Has};
+use crate::timeout::{PUBLISH_BACKOFF, with_timeout};
 
 /// The name and optional metadata of an event to publish.
 ///
@@ -281,7 +281,7 @@ impl<S: Has<Events>> Broker<S> {
 
     fn set_refused(&self, context: &HandlerContext, is_refused: bool) {
         if let Some(consumer) = self.0.consumer.get() {
-            consumer.dispatcher.runner.set_refused(context, is_refused);
+            consumer.set_refused(context, is_refused);
         }
     }
 

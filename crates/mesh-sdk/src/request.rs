@@ -17,8 +17,8 @@ use crate::broker::Broker;
 use crate::error::RequestError;
 use crate::observe::{HandlerContext, operation_span};
 use crate::publish::with_headers;
-use crate::retry::with_timeout;
 use crate::scope::{Has, RequestOnly};
+use crate::timeout::with_timeout;
 
 /// The target and options of a tool call.
 ///

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mesh_core::identity::{Instance, Principal};
+use mesh_core::name::ConsumerName;
 use mesh_core::port::{Capability, Connection, Requests, Streams};
 
 use crate::error::BuildError;
@@ -21,6 +22,12 @@ pub struct Full {
 pub struct Events {
     pub(crate) instance: Instance,
     pub(crate) streams: Arc<dyn Streams>,
+}
+
+impl Events {
+    pub(crate) fn consumer(&self) -> ConsumerName {
+        self.streams.event_consumer().unwrap_or_else(|| self.instance.consumer())
+    }
 }
 
 /// The scope with `handle` and `request`. It is available to modules and requires

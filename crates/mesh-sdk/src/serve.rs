@@ -11,6 +11,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use mesh_core::event::{self, EventId, ExtraHeaders, TraceContext};
 use mesh_core::identity::Principal;
 use mesh_core::json::JsonText;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::message::{HeaderValue, Headers, names};
 use mesh_core::name::ToolName;
 use mesh_core::port::{
@@ -21,7 +22,7 @@ use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::MeshSubject;
-use mesh_transport_util::LogLimit;
+use mesh_transport_util::flood_limit;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,12 +31,11 @@ use tracing::field::Empty;
 
 use crate::broker::Broker;
 use crate::error::HandleError;
-use crate::health::SubscriptionState;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span, record_error};
 use crate::ready::ToolSignal;
-use crate::retry::{DEFAULT_TIMEOUT, with_timeout};
 use crate::scope::{Has, Tools};
-use crate::worker::{Outcome, Slot, Source, Status, Worker};
+use crate::timeout::{DEFAULT_TIMEOUT, with_timeout};
+use crate::worker::{Outcome, Slot, Source, Status, SubscriptionState, Worker};
 
 /// A call passed to a tool's handler.
 #[derive(Debug, Clone)]
@@ -166,7 +166,7 @@ impl<S: Has<Tools>> Broker<S> {
             receive_labels: labels.operation("handle", "receive"),
             process_labels: labels.operation("process", "process"),
             labels: labels.clone(),
-            log_limit: LogLimit::default(),
+            log_limit: flood_limit(),
         });
         let requests = Arc::clone(&self.scope::<Tools>().client.requests);
         let shared = Arc::clone(&server);
@@ -187,7 +187,7 @@ impl<S: Has<Tools>> Broker<S> {
                 }
                 .boxed()
             }),
-            pool: None,
+            capacity: (),
         };
         let serve = move |call: Call, slot| {
             let arrived = call.received_at().unwrap_or_else(|| server.clock.monotonic());

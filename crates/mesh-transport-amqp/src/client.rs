@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mesh_core::identity::Principal;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::message::Message;
 use mesh_core::port::{Capabilities, Clock, Operation, TransportError};
 use mesh_core::time::Backoff;
 use mesh_core::topology::ConsumerRef;
-use mesh_transport_util::{CloseStage, ConnectionSlot, LogLimit, deadline};
+use mesh_transport_util::{CloseStage, ConnectionSlot, deadline};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -15,7 +15,7 @@ use mesh_core::port::{
 use mesh_core::subject::Filter;
 use mesh_core::topology::ConsumerRef;
 use mesh_transport_util::{
-    ConnectionSlot, InFlightCounts, LogLimit, SystemClock, deadline, supervise,
+    ConnectionSlot, InFlightCounts, SystemClock, deadline, flood_limit, supervise,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -105,7 +105,7 @@ fn open(
             capabilities: Capabilities::new(limits, CAPABILITIES),
             late: Counter::default(),
             refused: Counter::default(),
-            refusal_log: LogLimit::default(),
+            refusal_log: flood_limit(),
             resent: Counter::default(),
             requeued: Mutex::default(),
         });

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mesh_core::guard::Policy;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::mx::MxPath;
 use mesh_core::port::{self, Connection};
 use mesh_core::store::KeyValue;
@@ -24,7 +25,6 @@ use super::table::{Lease, LeaseId, LeaseLimits, LeaseTable};
 use crate::local::Task;
 use crate::outbox::Outbox;
 use crate::state::claim;
-use crate::warnings::WarningLimit;
 use crate::{Call, ComponentHost, HostError, ListedRealms, OsRandom, Random, Sign};
 
 /// Forwards this realm's events to other realms that hold a lease on them (protocol §8).
@@ -332,7 +332,7 @@ fn new_service(
         listed,
         unlisted_bytes: Arc::new(Semaphore::new(UNLISTED_BYTES)),
         denied,
-        warnings: WarningLimit::new(1, WARNING_INTERVAL),
+        warnings: LogLimit::new(1, WARNING_INTERVAL),
     });
     let state = State { table, sources: BTreeMap::new(), loaded: store.is_none() };
     LeaseService {

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mesh_core::json::RawJson;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::message::Message;
 use mesh_core::mx::{DEFAULT_MAX_BYTES, MxPath, PathError};
 use mesh_core::name::RealmName;
@@ -22,7 +23,6 @@ use crate::counters::define_counters;
 use crate::edge::is_undelivered;
 use crate::event::{Event, EventError};
 use crate::outbox::{Backlog, Outbox, Pending, Sender};
-use crate::warnings::WarningLimit;
 use crate::{ListedRealms, Random, Sign};
 
 const BACKOFF: Backoff = Backoff { min: Duration::from_millis(50), max: Duration::from_secs(2) };
@@ -146,7 +146,7 @@ pub(super) struct SinkSender {
     pub(super) unlisted_bytes: Arc<Semaphore>,
     /// The leases to end. If the channel is full, a lease is reported again by its next event.
     pub(super) denied: mpsc::Sender<LeaseId>,
-    pub(super) warnings: WarningLimit,
+    pub(super) warnings: LogLimit,
 }
 
 /// An event or notice in the queue of its sink's realm.
@@ -385,7 +385,7 @@ impl SinkSender {
     }
 
     fn warn(&self, sink: &RealmName, id: LeaseId, error: &dyn std::fmt::Display) {
-        if self.warnings.allows(self.backbone.clock().monotonic()) {
+        if self.warnings.admit(self.backbone.clock().monotonic()) {
             tracing::warn!(%sink, lease = %id, %error, "failed to send a leased event or notice");
         }
     }

@@ -23,7 +23,7 @@ pub use credential::{credential_error, insecure_file_mode, read_credential_file}
 #[cfg(feature = "tls")]
 pub use endpoint::{Auth, Endpoint, connect_tcp};
 pub use in_flight::{InFlight, InFlightCounts, InFlightGuard};
-pub use log_limit::LogLimit;
+pub use log_limit::flood_limit;
 pub use nats_version::{NatsFeature, NatsVersion};
 #[cfg(feature = "tls")]
 pub use provider::CredentialProvider;

@@ -100,7 +100,7 @@ async fn retry_policy_out_of_range_is_rejected() {
 
 #[test]
 fn jitter_is_reproducible_and_differs_between_names() {
-    let delays = |name| [0, 1, 2, 3].map(|attempt| crate::retry::jitter(SECOND, name, attempt));
+    let delays = |name| [0, 1, 2, 3].map(|attempt| crate::timeout::jitter(SECOND, name, attempt));
     assert_eq!(delays("n1_audit"), delays("n1_audit"));
     assert_ne!(delays("n1_audit"), delays("n1_mail"));
 }

@@ -3,7 +3,7 @@
 use futures_util::FutureExt as _;
 
 use super::*;
-use crate::retry::{DEFAULT_TIMEOUT, TIMEOUT_MARGIN};
+use crate::timeout::{DEFAULT_TIMEOUT, TIMEOUT_MARGIN};
 
 async fn hanging(operation: Operation) -> (Fixture, Broker) {
     let (fixture, audit, fake) = Fixture::with_fake(&[], 1).await;

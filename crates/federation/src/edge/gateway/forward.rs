@@ -85,7 +85,7 @@ impl Shared {
         match cause {
             DropCause::RateLimited => {
                 let Some(event) = self.watch_event(message) else { return };
-                if self.rate_warnings.allows(self.backbone.clock().monotonic()) {
+                if self.rate_warnings.admit(self.backbone.clock().monotonic()) {
                     let realm = event.from.realm.as_str();
                     tracing::warn!(
                         "dropping watched events above the rate limit; if this traffic is expected, \

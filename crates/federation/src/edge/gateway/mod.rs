@@ -25,6 +25,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use mesh_core::guard::{ChainCounters, Now};
+use mesh_core::log_limit::LogLimit;
 use mesh_core::message::Message;
 use mesh_core::mx::MailboxKind;
 use mesh_core::name::RealmName;
@@ -46,7 +47,6 @@ use super::status::{EdgeStatus, Metrics, MonitoredSubscription, Side, Subscripti
 use crate::PendingRequests;
 use crate::limiter::RealmLimiter;
 use crate::local::reply_filter;
-use crate::warnings::WarningLimit;
 
 /// The number of warnings about single messages per cleanup interval.
 const MAX_WARNINGS: u32 = 10;
@@ -131,9 +131,9 @@ struct Shared {
     error_replies: RealmLimiter,
     /// Limits the delayed replies to duplicate requests.
     duplicates: RealmLimiter,
-    warnings: WarningLimit,
+    warnings: LogLimit,
     /// For the warning about rate-limited watched events, which the others must not displace.
-    rate_warnings: WarningLimit,
+    rate_warnings: LogLimit,
     order: EventOrder,
     /// Limits the events that wait for earlier events or for their confirmation.
     queued_events: RealmLimiter,
@@ -421,8 +421,8 @@ impl Shared {
             wildcard_replies: subscriptions.replies.is_some(),
             error_replies: limiter(buffer, buffer.div_ceil(2)),
             duplicates: limiter(buffer, buffer.div_ceil(2)),
-            warnings: WarningLimit::new(MAX_WARNINGS, options.cleanup_interval),
-            rate_warnings: WarningLimit::new(1, options.cleanup_interval),
+            warnings: LogLimit::new(MAX_WARNINGS, options.cleanup_interval),
+            rate_warnings: LogLimit::new(1, options.cleanup_interval),
             order: EventOrder::default(),
             queued_events: limiter(buffer.saturating_mul(4), buffer),
             admitted_events: AtomicU64::new(0),
@@ -445,7 +445,7 @@ impl Shared {
     }
 
     fn may_warn(&self) -> bool {
-        self.warnings.allows(self.backbone.clock().monotonic())
+        self.warnings.admit(self.backbone.clock().monotonic())
     }
 
     /// Waits until the gateway is in `phase` or a later one.

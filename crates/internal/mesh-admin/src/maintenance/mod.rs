@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select};
+use mesh_core::log_limit::LogLimit;
 use mesh_core::port::{AckFloor, Clock, Connection, ErrorKind, LogAdministration, TransportError};
 use mesh_core::topology::{StreamName, Topology};
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
@@ -151,7 +152,7 @@ impl Maintenance {
         let mut trimmer = Trimmer::default();
         let mut evictor = Evictor::default();
         let mut sweeper = Sweeper::default();
-        let mut next_log = Duration::ZERO;
+        let log_limit = LogLimit::new(1, ERROR_LOG_INTERVAL);
         tracing::info!("maintenance started");
         loop {
             // A failed step does not prevent the others.
@@ -175,9 +176,8 @@ impl Maintenance {
             }
             let error = errors.into_iter().next();
             let now = self.clock().monotonic();
-            if let Some(error) = error.as_deref().filter(|_| now >= next_log) {
+            if let Some(error) = error.as_deref().filter(|_| log_limit.admit(now)) {
                 tracing::error!(error, "maintenance failed; retrying");
-                next_log = now + ERROR_LOG_INTERVAL;
             }
             *self.last_error.lock() = error;
             self.clock().sleep(if is_busy { BUSY_INTERVAL } else { self.pause() }).await;

@@ -19,7 +19,7 @@ use mesh_core::port::{
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::{Artefact, DiagnosticKind};
 use mesh_secrets::atomic_write;
-use mesh_transport_util::LogLimit;
+use mesh_transport_util::flood_limit;
 
 use crate::messages::{BuildOutcome, BuildRequest, MAX_LOG_BYTES, SdkCheck, SdkUsage, Signed as _};
 use crate::signed::{SigningKey, VerifyingKey};
@@ -93,7 +93,7 @@ impl Builder {
         let consumer = ConsumerRef::new(StreamName::Builds, name);
         let options = ConsumeOptions { prefetch: NonZeroUsize::MIN, ..ConsumeOptions::default() };
         let mut deliveries = connection.streams()?.consume(consumer, options).await?;
-        let log_limit = LogLimit::default();
+        let log_limit = flood_limit();
         while let Some(delivery) = deliveries.next().await {
             match delivery {
                 Ok(delivery) => self.handle(connection, delivery).await?,

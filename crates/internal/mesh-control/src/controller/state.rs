@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::declaration::DeclarationRevision;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::name::{ModuleName, NodeName, TokenId};
 use mesh_core::port::Clock;
 use mesh_core::time::{Backoff, Timestamp};
-use mesh_transport_util::LogLimit;
+use mesh_transport_util::flood_limit;
 
 use super::plan::{NodePlan, plan_nodes};
 use super::records::{BuildRecord, GrantKey, HostRecord, NodeRecord, ReleaseRecord, Side, Write};
@@ -162,7 +163,7 @@ impl State {
             attempts: BTreeMap::new(),
             errors: BTreeMap::new(),
             refusals: VecDeque::new(),
-            refusal_log: LogLimit::default(),
+            refusal_log: flood_limit(),
             last_delivery: Duration::ZERO,
         }
     }

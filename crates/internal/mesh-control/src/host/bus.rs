@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mesh_core::declaration::Freshness;
 use mesh_core::identity::Responder;
+use mesh_core::log_limit::LogLimit;
 use mesh_core::message::{Message, PublishId};
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
@@ -78,7 +79,7 @@ impl Host {
     async fn consume(&self, connection: &Connection) -> Result<(), HostError> {
         let consumer = ConsumerRef::new(StreamName::Nodes, ConsumerName::for_node(&self.node));
         let mut deliveries = connection.streams()?.consume(consumer, <_>::default()).await?;
-        let mut next_log = Duration::ZERO;
+        let log_limit = LogLimit::new(1, LOG_INTERVAL);
         while let Some(item) = deliveries.next().await {
             match item {
                 Ok(delivery) => {
@@ -89,9 +90,8 @@ impl Host {
                 // Any module can have the server send its replies to this subject. They are not
                 // from the stream, so they say nothing about the node's declaration.
                 Err(error @ ReceiveError::Refused { .. }) => {
-                    if self.clock.monotonic() >= next_log {
+                    if log_limit.admit(self.clock.monotonic()) {
                         tracing::warn!(%error, "ignoring messages that are not declarations");
-                        next_log = self.clock.monotonic() + LOG_INTERVAL;
                     }
                     // A flood must not starve the heartbeats and reports.
                     tokio::task::yield_now().await;

@@ -9,34 +9,25 @@ use std::sync::Arc;
 
 use mesh_core::event::EventPattern;
 use mesh_core::port::{ErrorKind, Operation, Reason, TransportError};
-use mesh_core::subject::Subject;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::delivery::DecodedEvent;
+use super::handler::{Handler, matches};
 use crate::error::SubscribeError;
-use crate::event::ReceivedEvent;
 use crate::keyed::{KeyedQueue, Ticket};
-use crate::runner::{Handler, matches};
 
 /// The ordering key of an event. All handlers share the keys.
-pub(crate) type OrderKey = String;
-
-pub(crate) struct DecodedEvent {
-    /// `<module>.<event>`
-    pub(crate) name: Subject,
-    pub(crate) event: ReceivedEvent,
-    /// The ID of the replay, if the event is a replayed dead letter.
-    pub(crate) replay: Option<u64>,
-}
+pub(super) type OrderKey = String;
 
 /// A handler that matches an event.
-pub(crate) struct Match {
-    pub(crate) handler: Arc<Handler>,
+pub(super) struct Match {
+    pub(super) handler: Arc<Handler>,
     /// The event's position among those with its key, if the subscription is ordered.
-    pub(crate) ticket: Option<Result<Ticket<OrderKey>, Reason>>,
+    pub(super) ticket: Option<Result<Ticket<OrderKey>, Reason>>,
 }
 
-pub(crate) struct Registry {
+pub(super) struct Registry {
     consumes: Vec<EventPattern>,
     /// `None` after `close`. Never locked while user code runs, because that code may call
     /// `Broker::health`, which takes this lock.
@@ -63,7 +54,7 @@ struct Entry {
 }
 
 impl Registry {
-    pub(crate) fn new(consumes: &[EventPattern]) -> Self {
+    pub(super) fn new(consumes: &[EventPattern]) -> Self {
         let pending =
             Pending { events: BTreeMap::new(), next_sequence: 0, unserved: consumes.to_vec() };
         Self {
@@ -77,7 +68,7 @@ impl Registry {
 
     /// Adds all of the handlers, or none. While the module `is_starting`, events wait until each entry
     /// of `consumes` that matches them has a handler.
-    pub(crate) fn register(
+    pub(super) fn register(
         &self,
         new: &[Arc<Handler>],
         is_starting: bool,
@@ -127,19 +118,19 @@ impl Registry {
             && !self.consumes.iter().filter(is_narrower).any(|other| other.contains(pattern))
     }
 
-    pub(crate) fn handlers(&self) -> Vec<Arc<Handler>> {
+    pub(super) fn handlers(&self) -> Vec<Arc<Handler>> {
         self.handlers.lock().clone().unwrap_or_default()
     }
 
     /// Drops the handlers, which may hold clones of the broker.
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         // Dropping a handler runs user code, so the lock is released first.
         let handlers = self.handlers.lock().take();
         drop(handlers);
     }
 
     /// Matches an event against the handlers, which reserves its position for each ordering key.
-    pub(crate) fn enqueue(self: &Arc<Self>, decoded: DecodedEvent) -> PendingEvent {
+    pub(super) fn enqueue(self: &Arc<Self>, decoded: DecodedEvent) -> PendingEvent {
         let decoded = Arc::new(decoded);
         let mut pending = self.pending.lock();
         let handlers = self.handlers();
@@ -171,7 +162,7 @@ impl Registry {
     }
 
     /// Waits until `condition` holds, checking it after each registration.
-    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool + Send) {
+    pub(super) async fn wait_until(&self, condition: impl Fn() -> bool + Send) {
         loop {
             // This precedes the check, so that a registration in between is not missed.
             let registered = self.registered.notified();
@@ -188,26 +179,26 @@ fn overlap(first: &EventPattern, second: &EventPattern) -> bool {
 }
 
 /// An event that new handlers still receive. Dropping it removes it from the registry.
-pub(crate) struct PendingEvent {
+pub(super) struct PendingEvent {
     registry: Arc<Registry>,
     sequence: u64,
-    pub(crate) decoded: Arc<DecodedEvent>,
+    pub(super) decoded: Arc<DecodedEvent>,
 }
 
 impl PendingEvent {
-    pub(crate) fn has_handler(&self) -> bool {
+    pub(super) fn has_handler(&self) -> bool {
         let pending = self.registry.pending.lock();
         pending.events.get(&self.sequence).is_some_and(|entry| !entry.matches.is_empty())
     }
 
     /// Returns whether the event has a handler, as has each entry of `consumes` that matches it.
-    pub(crate) fn has_all_handlers(&self) -> bool {
+    pub(super) fn has_all_handlers(&self) -> bool {
         let is_expected = |entry: &EventPattern| matches(entry, &self.decoded.name);
         self.has_handler() && !self.registry.pending.lock().unserved.iter().any(is_expected)
     }
 
     /// Removes the event from the registry and returns its matches, unordered handlers first.
-    pub(crate) fn take_matches(&self) -> Vec<Match> {
+    pub(super) fn take_matches(&self) -> Vec<Match> {
         let entry = self.registry.pending.lock().events.remove(&self.sequence);
         let mut matches = entry.map(|entry| entry.matches).unwrap_or_default();
         matches.sort_by_key(|matched| matched.ticket.is_some());

@@ -14,163 +14,55 @@
 //! | `Running` | Another process is running it | Wait, and ask again |
 //! | `Changed` | Earlier runs failed or were interrupted | Give up, or ask again once the retry is due |
 //!
-//! A failure uses an attempt, unless the mesh is its cause: the store is unavailable, or an unordered
-//! handler could not publish because a stream is full. Such a run is *postponed*. Its event waits in
-//! the process, because each return to the broker would count towards the broker's delivery limit.
+//! After a failure, [`after_failure`] decides whether to retry, postpone or give up.
 //!
 //! A final failure is a verdict on one publish. If the publisher sends the event again with the same
 //! ID, perhaps corrected, it gets a history of its own, as a replay does. To tell such a publish from a
 //! redelivery, a final failure is also written to the history of the publish that has caused it.
 
 use std::collections::HashMap;
-use std::future::ready;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use mesh_core::event::{Event, EventPattern, PatternError, RetryPolicy};
-use mesh_core::port::{Clock, Delivery, Reason, Transport, timeout};
+use mesh_core::event::{Event, RetryPolicy};
+use mesh_core::log_limit::LogLimit;
+use mesh_core::port::{Clock, Connection, Reason, Transport, timeout};
 use mesh_core::store::{
     DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
     StoreErrorKind,
 };
-use mesh_core::subject::{Filter, Subject};
 use mesh_core::text::Printable;
-use mesh_core::topology::Topology;
 use parking_lot::Mutex;
 use siphasher::sip::SipHasher;
-use tracing::field::Empty;
 
-use crate::broker::Inner;
+use super::delivery::{DecodedEvent, Task, unless_released};
+use super::failures::{OutageDetector, WaitingRetries};
+use super::handler::{Handler, HandlerState};
+use super::pool::Sharing;
+use super::retry::{Awaited, Circumstance, Decision, Facts, after_failure};
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::keyed::KeyedQueue;
-use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span};
-use crate::pool::{Permit, Sharing};
-use crate::registry::DecodedEvent;
-use crate::retry::{DEFAULT_TIMEOUT, OutageDetector, RECOVERY_BACKOFF, WaitingRetries};
-use crate::subscribe_options::{Callback, KeyFn, SubscribeOptions};
+use crate::observe::{self, Gauge, HandlerContext, Labels, Observer};
+use crate::settings::Settings;
+use crate::timeout::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF};
 use crate::worker::{Release, Slot};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether another process has finished its run of the same event.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The minimum delay after [`HandlerError::store_unavailable`].
-const POSTPONEMENT: Duration = Duration::from_secs(1);
 /// An event is dead-lettered after this many interruptions. Only its last run is alone, so that a
 /// single kill does not slow down the next process.
 const MAX_INTERRUPTIONS: u32 = 3;
 /// The minimum time between warnings about skipped events. An outbox can repeat thousands at once.
 const SKIP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) struct Handler {
-    /// Identifies the handler in the store, in metrics and in health.
-    pub(crate) name: Filter,
-    pub(crate) pattern: EventPattern,
-    pub(crate) key_fn: Option<KeyFn>,
-    callback: Callback,
-    labels: Labels,
-    process_labels: Labels,
-}
-
-impl Handler {
-    pub(crate) fn new(
-        options: SubscribeOptions,
-        callback: Callback,
-        consumer: &Labels,
-    ) -> Result<Self, PatternError> {
-        let pattern = EventPattern::new(options.pattern.as_str())?;
-        // Equivalent patterns, such as `shop.#` and `shop.>`, have the same name.
-        let name = match pattern.filters() {
-            [only] => only.clone(),
-            _ => options.pattern,
-        };
-        let labels = consumer.destination(Topology::events(&name));
-        let process_labels = labels.operation("process", "process");
-        Ok(Self { name, pattern, key_fn: options.key_fn, callback, labels, process_labels })
-    }
-
-    /// Returns a handler that always fails, so that an event without a handler is retried and
-    /// dead-lettered like any other. No subscription can have its name.
-    pub(crate) fn missing(consumer: &Labels) -> Result<Self, PatternError> {
-        let callback: Callback = Box::new(|ReceivedEvent { module, name, .. }| {
-            Box::pin(ready(Err(HandlerError::retry(format!("no handler for {module}.{name}")))))
-        });
-        let name = Filter::new(">")?;
-        Ok(Self { name: name.clone(), ..Self::new(name.into(), callback, consumer)? })
-    }
-}
-
-/// Returns whether `pattern` matches the name `<module>.<event>`.
-pub(crate) fn matches(pattern: &EventPattern, name: &Subject) -> bool {
-    pattern.filters().iter().any(|filter| filter.matches(name))
-}
-
-/// The state of an event for one handler.
-#[derive(Debug)]
-pub(crate) enum HandlerState {
-    Processed,
-    /// The handler failed and has attempts left.
-    Retry {
-        delay: Duration,
-        error: String,
-    },
-    /// The handler will not run again.
-    Failed(Reason),
-}
-
 /// The result of asking the store to start a run.
 enum Start {
     Recorded,
     /// The history already decides the result, so the handler must not run.
     Refused(HandlerState),
-}
-
-/// Whether the retry after a failure is delayed.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Backoff {
-    Wait,
-    /// Like `Wait`, but the event gives up as early as if its attempts had begun at this monotonic
-    /// time.
-    Since(Duration),
-    Skip,
-}
-
-/// A delivery that is being processed.
-pub(crate) struct Task<'a> {
-    pub(crate) delivery: &'a Delivery,
-    pub(crate) slot: &'a Slot,
-    pub(crate) permit: Permit,
-    /// The monotonic time at which this process first received the event.
-    pub(crate) arrival: Duration,
-    /// Whether the event was redelivered, or its handlers are being retried in this process.
-    pub(crate) is_repeat: bool,
-}
-
-impl Task<'_> {
-    /// Awaits `future` without occupying a handler permit.
-    pub(crate) async fn wait<T>(
-        &mut self,
-        future: impl Future<Output = T> + Send,
-    ) -> Result<T, Release> {
-        self.permit.release();
-        unless_released(self.delivery, self.slot, future).await
-    }
-}
-
-/// Awaits `future`, unless the worker stops or the delivery is revoked. Both affect all waiting
-/// events at once, so an event never starts because its predecessor was released.
-async fn unless_released<T>(
-    delivery: &Delivery,
-    slot: &Slot,
-    future: impl Future<Output = T> + Send,
-) -> Result<T, Release> {
-    tokio::select! {
-        biased;
-        () = delivery.revoked() => Err(Release),
-        output = slot.unless_stopped(future) => output,
-    }
 }
 
 /// A run without a recorded outcome.
@@ -180,7 +72,7 @@ struct Unfinished {
     is_refused: bool,
 }
 
-pub(crate) struct Runner {
+pub(super) struct Runner {
     clock: Arc<dyn Clock>,
     transport: Arc<dyn Transport>,
     store: Arc<dyn DedupStore>,
@@ -192,36 +84,41 @@ pub(crate) struct Runner {
     running: KeyedQueue<DedupKey>,
     /// The runs that the store may have recorded as started.
     unfinished: Mutex<HashMap<RunKey, Unfinished>>,
-    /// In monotonic time.
-    next_skip_warning: Mutex<Duration>,
-    pub(crate) observer: Arc<Observer>,
-    pub(crate) awaiting_store: Gauge,
+    skip_warnings: LogLimit,
+    pub(super) observer: Arc<Observer>,
+    pub(super) awaiting_store: Gauge,
 }
 
 impl Runner {
-    pub(crate) fn new(broker: &Inner, labels: &Labels) -> Self {
+    pub(super) fn new(
+        connection: &Connection,
+        settings: &Settings,
+        store: Arc<dyn DedupStore>,
+        observer: Arc<Observer>,
+        labels: &Labels,
+    ) -> Self {
         Self {
-            clock: Arc::clone(broker.connection.clock()),
-            transport: Arc::clone(broker.connection.transport()),
-            store: Arc::clone(&broker.dedup_store),
-            retry: broker.settings.delivery.retry,
+            clock: Arc::clone(connection.clock()),
+            transport: Arc::clone(connection.transport()),
+            store,
+            retry: settings.delivery.retry,
             retries: Mutex::default(),
             outage: Mutex::default(),
-            handler_timeout: broker.settings.delivery.handler_timeout,
+            handler_timeout: settings.delivery.handler_timeout,
             running: KeyedQueue::new(),
             unfinished: Mutex::default(),
-            next_skip_warning: Mutex::default(),
-            observer: Arc::clone(&broker.observer),
+            skip_warnings: LogLimit::new(1, SKIP_WARNING_INTERVAL),
+            observer,
             awaiting_store: Gauge::new(observe::AWAITING_STORE, labels),
         }
     }
 
     /// Runs `handler` once, unless its history shows that it has finished with the event.
-    pub(crate) async fn run(
+    pub(super) async fn run(
         &self,
         handler: &Handler,
         decoded: &DecodedEvent,
-        backoff: Backoff,
+        circumstance: Circumstance,
         task: &mut Task<'_>,
     ) -> Result<HandlerState, Release> {
         let event = &decoded.event;
@@ -261,10 +158,11 @@ impl Runner {
             }
             let attempt = history.failures.saturating_add(1);
             let interrupted = history.interruptions > 0 || history.cancelled;
-            // A run that fails slowly can outlast the outage that caused its failure.
-            let began_in_outage = self.outage_allows_retry(attempt);
+            let began_in_outage =
+                self.outage.lock().recent_runs().excuse(attempt, self.clock.monotonic());
             let received = ReceivedEvent { attempt, interrupted, ..event.clone() };
-            let Err(error) = self.call_handler(handler, received).await else {
+            let call = handler.call(received, self.handler_timeout, &*self.clock, &self.observer);
+            let Err(error) = call.await else {
                 self.outage.lock().record_success(self.clock.monotonic());
                 self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
                 return Ok(HandlerState::Processed);
@@ -273,16 +171,27 @@ impl Runner {
                 // The run stays unfinished, like one that is aborted at the deadline of `close`.
                 return Err(Release);
             }
-            if self.may_postpone(&run, &error, task) {
-                postponements += 1;
-                self.postpone(&run, &error, postponements, task).await?;
-                continue;
-            }
-            if error.is_retry() {
-                self.outage.lock().record_failure(&run.key);
-            }
-            let is_outage = began_in_outage || self.outage_allows_retry(attempt);
-            let delay = self.retry_delay(&error, attempt, backoff, is_outage);
+            let is_refused = self.unfinished.lock().get(&run).is_some_and(|run| run.is_refused);
+            let facts = Facts {
+                policy: self.retry,
+                error: &error,
+                attempt,
+                postponements,
+                circumstance,
+                is_refused,
+                is_ordered: task.delivery.info().ordered,
+                began_in_outage,
+                recent_runs: self.outage.lock().with_failure(&run.key),
+            };
+            let delay = match after_failure(&facts, self.clock.monotonic()) {
+                Decision::Retry(delay) => Some(delay),
+                Decision::GiveUp => None,
+                Decision::Postpone(awaited, delay) => {
+                    postponements += 1;
+                    self.postpone(&run, &error, awaited, delay, task).await?;
+                    continue;
+                }
+            };
             return Ok(self.fail(&run, &event.event, attempt, &error, delay, task).await);
         }
     }
@@ -333,13 +242,9 @@ impl Runner {
     /// Reports an event that is new to the broker but not to the store. Either it was published
     /// twice, or the store has also served another broker. Only the user can tell which.
     fn warn_of_skip(&self, key: &DedupKey) {
-        let now = self.clock.monotonic();
-        let mut next = self.next_skip_warning.lock();
-        if now < *next {
+        if !self.skip_warnings.admit(self.clock.monotonic()) {
             return;
         }
-        *next = now.saturating_add(SKIP_WARNING_INTERVAL);
-        drop(next);
         tracing::warn!(
             consumer = %key.consumer.display_name(),
             name = %format_args!("{}.{}", key.module, key.name),
@@ -369,8 +274,14 @@ impl Runner {
             error = %Printable(&message),
             "handler failed"
         );
-        if error.delay().is_some() {
+        if error.is_retry() {
+            self.outage.lock().record_failure(&run.key);
+        }
+        if let Some(requested) = error.delay() {
             task.permit.pause_retry_place();
+            if delay.is_some_and(|delay| delay < requested) {
+                tracing::warn!(delay = ?requested, "retry delay capped at the maximum");
+            }
         }
 
         // The decision is stored, so that another process also follows it.
@@ -396,35 +307,31 @@ impl Runner {
         }
     }
 
-    fn may_postpone(&self, run: &RunKey, error: &HandlerError, task: &Task<'_>) -> bool {
-        let is_refused = self.unfinished.lock().get(run).is_some_and(|run| run.is_refused);
-        // Maintenance never evicts an ordered event, which could keep the stream full for ever.
-        let awaits_room = is_refused && error.is_retry() && !task.delivery.info().ordered;
-        awaits_room || error.is_store_unavailable()
-    }
-
     /// Ends a run without using an attempt, and holds the event before the next one.
     async fn postpone(
         &self,
         run: &RunKey,
         error: &HandlerError,
-        postponements: u32,
+        awaited: Awaited,
+        delay: Duration,
         task: &mut Task<'_>,
     ) -> Result<(), Release> {
         tracing::warn!(consumer = %run.key.consumer.display_name(),
             error = %Printable(&error.to_string()),
             "holding an event without using an attempt");
         self.finish(run, &RunOutcome::Cancelled, task.slot).await;
-        if error.is_store_unavailable() {
-            let _awaiting_store = self.awaiting_store.enter();
-            return task.wait(self.clock.sleep(POSTPONEMENT)).await;
+        match awaited {
+            Awaited::Store => {
+                let _awaiting_store = self.awaiting_store.enter();
+                task.wait(self.clock.sleep(delay)).await
+            }
+            Awaited::RoomInStream => self.wait_for_retry(delay, task).await,
         }
-        self.wait_for_retry(self.retry.delay_after(postponements), task).await
     }
 
     /// Records whether a full stream refuses what the handler of `context` publishes. The handler's
     /// error cannot show this, because it may be wrapped or come from another language.
-    pub(crate) fn set_refused(&self, context: &HandlerContext, is_refused: bool) {
+    pub(super) fn set_refused(&self, context: &HandlerContext, is_refused: bool) {
         let Some((id, (module, name))) = context.cause.as_ref().zip(context.cause_name.as_ref())
         else {
             return;
@@ -436,17 +343,17 @@ impl Runner {
         }
     }
 
-    pub(crate) fn is_outage(&self) -> bool {
-        self.outage.lock().is_outage(self.clock.monotonic())
+    pub(super) fn is_outage(&self) -> bool {
+        self.outage.lock().recent_runs().is_outage(self.clock.monotonic())
     }
 
     /// Counts a retry that waits in the broker.
-    pub(crate) fn record_retry(&self, delay: Duration) {
+    pub(super) fn record_retry(&self, delay: Duration) {
         self.retries.lock().add(self.clock.monotonic(), delay);
     }
 
     /// Holds the event in this process until its retry is due.
-    pub(crate) async fn wait_for_retry(
+    pub(super) async fn wait_for_retry(
         &self,
         delay: Duration,
         task: &mut Task<'_>,
@@ -455,7 +362,7 @@ impl Runner {
         task.wait(self.clock.sleep(delay)).await
     }
 
-    pub(crate) fn waiting_retries(&self) -> usize {
+    pub(super) fn waiting_retries(&self) -> usize {
         self.retries.lock().count(self.clock.monotonic())
     }
 
@@ -498,109 +405,6 @@ impl Runner {
         if is_clock_set_back { Duration::ZERO } else { remaining }
     }
 
-    /// Returns the delay after a failed attempt, or `None` if that was the last one.
-    fn retry_delay(
-        &self,
-        error: &HandlerError,
-        attempt: u32,
-        backoff: Backoff,
-        is_outage: bool,
-    ) -> Option<Duration> {
-        let default_limit = if is_outage || error.delay().is_some() {
-            RetryPolicy::MAX_ATTEMPTS
-        } else {
-            RetryPolicy::DEFAULT_ATTEMPTS
-        };
-        if !error.is_retry() || attempt >= self.retry.max_attempts.unwrap_or(default_limit) {
-            return None;
-        }
-        if let Backoff::Since(start) = backoff
-            && error.delay().is_none()
-            && self.retry.max_attempts.is_none()
-        {
-            let retry_time: Duration =
-                (1..default_limit).map(|attempt| self.retry.delay_after(attempt)).sum();
-            if self.clock.monotonic().saturating_sub(start) >= retry_time {
-                return None;
-            }
-        }
-        let delay = match backoff {
-            Backoff::Wait | Backoff::Since(_) => {
-                error.delay().unwrap_or_else(|| self.retry.delay_after(attempt))
-            }
-            Backoff::Skip => Duration::ZERO,
-        };
-        if delay > RetryPolicy::MAX_DELAY {
-            tracing::warn!(?delay, "retry delay capped at the maximum");
-        }
-        Some(delay.min(RetryPolicy::MAX_DELAY))
-    }
-
-    /// Returns whether an outage gives the event another attempt beyond the usual ones.
-    fn outage_allows_retry(&self, attempt: u32) -> bool {
-        if attempt <= RetryPolicy::DEFAULT_ATTEMPTS {
-            return self.is_outage();
-        }
-        // A process that has restarted during the outage may not have seen other failures yet.
-        !self.outage.lock().has_recent_success(self.clock.monotonic())
-    }
-
-    /// Calls the handler in its span, with the handler timeout.
-    async fn call_handler(
-        &self,
-        handler: &Handler,
-        received: ReceivedEvent,
-    ) -> Result<(), HandlerError> {
-        let cause = received.event.id().clone();
-        if received.interrupted {
-            self.observer.interrupted_events.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(
-                consumer = %received.consumer.display_name(),
-                handler = %handler.name,
-                event = %Printable(cause.as_str()),
-                "rerunning an interrupted handler"
-            );
-        }
-        let span = self.process_span(handler, &received);
-        let context = HandlerContext {
-            cause: Some(cause),
-            cause_name: Some((received.module.clone(), received.name.clone())),
-            trace: received.event.trace().clone(),
-        };
-        let call = async move {
-            let limit = self.handler_timeout;
-            // `Observer::process` has made `context` current, with the trace of this run's span.
-            let received = ReceivedEvent { context: HandlerContext::current(), ..received };
-            let run = self.observer.wrap_handler((handler.callback)(received));
-            timeout(&*self.clock, limit, run).await.unwrap_or_else(|| {
-                self.observer.timed_out_handlers.fetch_add(1, Ordering::Relaxed);
-                handler.labels.increment(observe::TIMED_OUT);
-                Err(HandlerError::retry(format!("the handler timed out after {limit:?}")))
-            })
-        };
-        self.observer.process(span, &handler.process_labels, context, call).await
-    }
-
-    fn process_span(&self, handler: &Handler, received: &ReceivedEvent) -> tracing::Span {
-        let ReceivedEvent { module, name, event, consumer, attempt, .. } = received;
-        operation_span!(
-            "process",
-            parent: None,
-            kind: "consumer",
-            self.observer,
-            otel.name = format_args!("process {}", Topology::events(format_args!("{module}.{name}"))),
-            messaging.operation.type = "process",
-            messaging.destination.name = %Topology::events(format_args!("{module}.{name}")),
-            messaging.destination.template = %Topology::events(&handler.name),
-            messaging.consumer.group.name = %consumer,
-            messaging.message.id = %Printable(event.id().as_str()),
-            messaging.message.body.size = event.data().as_bytes().len(),
-            mesh.attempt = *attempt,
-            trace_id = Empty,
-            span_id = Empty,
-        )
-    }
-
     async fn begin(
         &self,
         run: &RunKey,
@@ -625,7 +429,7 @@ impl Runner {
     }
 
     /// Records that a shutdown has begun, so that a kill does not count against the running events.
-    pub(crate) async fn mark_stopping(&self) {
+    pub(super) async fn mark_stopping(&self) {
         let runs = Vec::from_iter(self.unfinished.lock().keys().cloned());
         let marks = join_all(runs.iter().map(|run| self.store.mark_stopping(run))).await;
         if let Some(error) = marks.into_iter().find_map(Result::err) {
@@ -635,7 +439,7 @@ impl Runner {
 
     /// Records that the remaining runs were stopped by a shutdown, so that the next process does
     /// not mistake them for a crash.
-    pub(crate) async fn cancel_unfinished(&self) {
+    pub(super) async fn cancel_unfinished(&self) {
         let runs = std::mem::take(&mut *self.unfinished.lock());
         let cancellations = runs.keys().map(|run| self.store.finish(run, RunOutcome::Cancelled));
         if let Some(error) = join_all(cancellations).await.into_iter().find_map(Result::err) {

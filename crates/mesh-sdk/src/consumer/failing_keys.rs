@@ -15,9 +15,11 @@ use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::event::{DeliverySettings, EventId};
 use mesh_core::subject::{Filter, Subject};
 
+use super::delivery::DecodedEvent;
+use super::handler::{Handler, HandlerState};
+use super::registry::OrderKey;
+use super::retry::Circumstance;
 use crate::keyed::Ticket;
-use crate::registry::{DecodedEvent, OrderKey};
-use crate::runner::{Backoff, Handler, HandlerState};
 
 /// Released events that another process handles never return, so their number needs a limit.
 const MAX_RELEASED: usize = 2 * DeliverySettings::MAX_IN_FLIGHT as usize;
@@ -27,7 +29,7 @@ type Identity = (Subject, EventId, Option<u64>);
 
 /// All times are monotonic.
 #[derive(Default)]
-pub(crate) struct FailingKeys {
+pub(super) struct FailingKeys {
     /// When each handler last gave up on an event of a key. The failure of one handler says nothing
     /// about another.
     exhausted: HashMap<OrderKey, HashMap<Filter, Duration>>,
@@ -38,11 +40,11 @@ pub(crate) struct FailingKeys {
 
 impl FailingKeys {
     /// Returns the first arrival of an event that this process has released.
-    pub(crate) fn take_arrival(&mut self, event: &DecodedEvent) -> Option<Duration> {
+    pub(super) fn take_arrival(&mut self, event: &DecodedEvent) -> Option<Duration> {
         if self.released.is_empty() { None } else { self.released.remove(&identity(event)) }
     }
 
-    pub(crate) fn record_release(&mut self, event: &DecodedEvent, arrival: Duration) {
+    pub(super) fn record_release(&mut self, event: &DecodedEvent, arrival: Duration) {
         if self.released.len() >= MAX_RELEASED {
             // Forgetting is safe, because it only gives events more attempts.
             *self = Self::default();
@@ -50,16 +52,21 @@ impl FailingKeys {
         self.released.insert(identity(event), arrival);
     }
 
-    /// Returns how to retry the event whose turn it is.
-    pub(crate) fn backoff(&self, key: &OrderKey, handler: &Handler, arrival: Duration) -> Backoff {
+    /// Returns the circumstance of the event whose turn it is.
+    pub(super) fn circumstance(
+        &self,
+        key: &OrderKey,
+        handler: &Handler,
+        arrival: Duration,
+    ) -> Circumstance {
         match self.exhausted.get(key).and_then(|handlers| handlers.get(&handler.name)) {
-            Some(time) if arrival <= *time => Backoff::Since(arrival),
-            _ => Backoff::Wait,
+            Some(time) if arrival <= *time => Circumstance::BehindFailure { arrival },
+            _ => Circumstance::Ordinary,
         }
     }
 
     /// Records how a handler has finished with the event that holds `ticket`.
-    pub(crate) fn record_result(
+    pub(super) fn record_result(
         &mut self,
         ticket: &Ticket<OrderKey>,
         handler: &Handler,

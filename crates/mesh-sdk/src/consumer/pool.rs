@@ -20,6 +20,8 @@ use mesh_core::port::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+use crate::worker::Capacity;
+
 /// How long all handlers can be busy, with none finishing, before the pool counts as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 /// The total size of the unsettled events at which the process takes no more.
@@ -28,7 +30,7 @@ const MAX_HELD_BYTES: usize = 64 << 20;
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The permits for running event handlers. Permits are granted in request order.
-pub(crate) struct HandlerPool {
+pub(super) struct HandlerPool {
     permits: Arc<Semaphore>,
     retry_places: Arc<Semaphore>,
     size: u32,
@@ -53,14 +55,14 @@ struct Load {
 
 /// How a handler shares the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sharing {
+pub(super) enum Sharing {
     Concurrent,
     Retry,
     Alone,
 }
 
 impl HandlerPool {
-    pub(crate) fn new(size: usize, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(size: usize, clock: Arc<dyn Clock>) -> Self {
         let size = u16::try_from(size).unwrap_or(u16::MAX);
         Self {
             permits: Arc::new(Semaphore::new(size.into())),
@@ -73,39 +75,32 @@ impl HandlerPool {
     }
 
     /// Starts taking events.
-    pub(crate) fn open(&self) {
+    pub(super) fn open(&self) {
         self.load.lock().is_open = true;
         self.relieved.notify_one();
     }
 
-    /// Waits until a handler is free for another event, and there is memory to hold it.
-    pub(crate) async fn wait_for_room(&self) {
-        while !self.has_free_handler() || self.is_out_of_memory() {
-            self.relieved.notified().await;
-        }
-    }
-
-    pub(crate) fn has_free_handler(&self) -> bool {
+    pub(super) fn has_free_handler(&self) -> bool {
         let load = self.load.lock();
         load.is_open && load.runnable < self.size
     }
 
-    pub(crate) fn queued_retries(&self) -> usize {
+    pub(super) fn queued_retries(&self) -> usize {
         self.load.lock().queued_retries
     }
 
-    pub(crate) fn is_out_of_memory(&self) -> bool {
+    pub(super) fn is_out_of_memory(&self) -> bool {
         self.load.lock().held_bytes >= MAX_HELD_BYTES
     }
 
     /// Returns whether every handler is busy and none has finished for [`STALLED_AFTER`].
-    pub(crate) fn is_stalled(&self) -> bool {
+    pub(super) fn is_stalled(&self) -> bool {
         let idle = self.clock.monotonic().saturating_sub(self.load.lock().last_progress);
         self.permits.available_permits() == 0 && idle >= STALLED_AFTER
     }
 
     /// Counts a new event of this size as runnable. The returned handle holds no permit yet.
-    pub(crate) fn admit(self: &Arc<Self>, bytes: usize) -> Permit {
+    pub(super) fn admit(self: &Arc<Self>, bytes: usize) -> Permit {
         let mut load = self.load.lock();
         load.runnable += 1;
         load.held_bytes += bytes;
@@ -124,8 +119,17 @@ impl HandlerPool {
     }
 }
 
+impl Capacity for Arc<HandlerPool> {
+    /// Waits until a handler is free for another event, and there is memory to hold it.
+    async fn wait_for_room(&self) {
+        while !self.has_free_handler() || self.is_out_of_memory() {
+            self.relieved.notified().await;
+        }
+    }
+}
+
 /// One event's hold on a [`HandlerPool`]: no permit, one permit or all of them.
-pub(crate) struct Permit {
+pub(super) struct Permit {
     pool: Arc<HandlerPool>,
     bytes: usize,
     is_runnable: bool,
@@ -137,7 +141,7 @@ pub(crate) struct Permit {
 
 impl Permit {
     /// Acquires one permit, or all of them to run alone.
-    pub(crate) async fn acquire(&mut self, sharing: Sharing) {
+    pub(super) async fn acquire(&mut self, sharing: Sharing) {
         if sharing == Sharing::Retry && self.place.is_none() {
             self.release();
             self.set_queued(true);
@@ -161,7 +165,7 @@ impl Permit {
 
     /// Keeps the retry place, if there is one, for [`REFUSAL_PAUSE`]. Refusals are quick, so retries
     /// would otherwise use up their attempts against a rate limit.
-    pub(crate) fn pause_retry_place(&mut self) {
+    pub(super) fn pause_retry_place(&mut self) {
         let Some(place) = self.place.take() else { return };
         let clock = Arc::clone(&self.pool.clock);
         tokio::spawn(async move {
@@ -179,7 +183,7 @@ impl Permit {
     }
 
     /// Lets other events run while this one waits for something else.
-    pub(crate) fn release(&mut self) {
+    pub(super) fn release(&mut self) {
         self.set_queued(false);
         self.place = None;
         if self.held.take().is_some() {

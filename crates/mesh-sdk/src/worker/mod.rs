@@ -12,6 +12,8 @@
 //!
 //! Every `select!` here and in the dispatcher is biased, so that simulations are reproducible.
 
+mod status;
+
 use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,24 +24,33 @@ use futures_util::future::BoxFuture;
 use mesh_core::port::{
     Clock, ErrorKind, Incoming, Operation, ReceiveError, ServeOptions, TransportError,
 };
-use mesh_transport_util::LogLimit;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use mesh_transport_util::flood_limit;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::broker::ShutdownReport;
-use crate::health::SubscriptionState;
-use crate::observe::{Labels, Observer, SUBSCRIPTION_ACTIVE};
-use crate::pool::HandlerPool;
-use crate::retry::{RECOVERY_BACKOFF, jitter, with_timeout};
+pub(crate) use self::status::Status;
+pub use self::status::{ShutdownReport, SubscriptionState};
+use crate::observe::{Labels, Observer};
+use crate::timeout::{RECOVERY_BACKOFF, jitter, with_timeout};
 
 /// How long to wait for aborted tasks. A task that never yields cannot be aborted.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 type Open<T> = dyn Fn() -> BoxFuture<'static, Result<Incoming<T>, TransportError>> + Send + Sync;
 
+/// Decides when a worker takes another message from the transport.
+pub(crate) trait Capacity: Send + Sync + 'static {
+    fn wait_for_room(&self) -> impl Future<Output = ()> + Send;
+}
+
+/// Only the worker's limit on tasks applies.
+impl Capacity for () {
+    async fn wait_for_room(&self) {}
+}
+
 /// Describes a subscription and how to open it.
-pub(crate) struct Source<T> {
+pub(crate) struct Source<T, C> {
     /// Identifies the subscription in logs and seeds its retry jitter.
     pub(crate) name: String,
     pub(crate) labels: Labels,
@@ -49,8 +60,7 @@ pub(crate) struct Source<T> {
     /// The timeout that `open` passes to the transport.
     pub(crate) timeout: Duration,
     pub(crate) open: Box<Open<T>>,
-    /// If set, a message is taken from the transport only when this pool has room for it.
-    pub(crate) pool: Option<Arc<HandlerPool>>,
+    pub(crate) capacity: C,
 }
 
 /// How a message's task ended.
@@ -72,7 +82,7 @@ impl Worker {
     /// Opens the subscription and spawns `handle` for each message, with at most `max_tasks` tasks
     /// at a time. `handle` is called in delivery order.
     pub(crate) async fn start<T, F, W>(
-        source: Source<T>,
+        source: Source<T, impl Capacity>,
         max_tasks: usize,
         handle: F,
     ) -> Result<Self, TransportError>
@@ -101,21 +111,19 @@ impl Worker {
     }
 }
 
-impl<T> Source<T> {
+impl<T, C: Capacity> Source<T, C> {
     async fn open(&self) -> Result<Incoming<T>, TransportError> {
         with_timeout(&*self.clock, self.timeout, self.operation, (self.open)()).await
     }
 
     async fn next(&self, incoming: &mut Incoming<T>) -> Option<Result<T, ReceiveError>> {
-        if let Some(pool) = &self.pool {
-            pool.wait_for_room().await;
-        }
+        self.capacity.wait_for_room().await;
         incoming.next().await
     }
 }
 
-struct Reader<T> {
-    source: Source<T>,
+struct Reader<T, C> {
+    source: Source<T, C>,
     status: Arc<Status>,
     slots: Arc<Semaphore>,
     /// Has no permits, and is closed to stop the tasks. A `watch` channel would wake them in random
@@ -123,7 +131,7 @@ struct Reader<T> {
     stopping: Arc<Semaphore>,
 }
 
-impl<T: Send + 'static> Reader<T> {
+impl<T: Send + 'static, C: Capacity> Reader<T, C> {
     /// The worker's task. `stop` receives the deadline of a shutdown.
     async fn run<W: Future<Output = Outcome> + Send + 'static>(
         self,
@@ -185,7 +193,7 @@ impl<T: Send + 'static> Reader<T> {
         // A message is only taken from the transport when a slot is ready for it.
         let mut slot = None;
         // Any module can have the server send its replies to this subscription.
-        let log_limit = LogLimit::default();
+        let log_limit = flood_limit();
         loop {
             tokio::select! {
                 biased;
@@ -325,57 +333,11 @@ impl<T: Send + 'static> Reader<T> {
     }
 }
 
-impl<T> Drop for Reader<T> {
+impl<T, C> Drop for Reader<T, C> {
     fn drop(&mut self) {
         // This has no effect after a normal stop, which has already set the state to `Closed`.
         let error = TransportError::new(ErrorKind::Broker, self.source.operation);
         self.status.end(error.with_detail("the reader task panicked or its runtime shut down"));
-    }
-}
-
-/// The current [`SubscriptionState`] of a worker.
-#[derive(Debug)]
-pub(crate) struct Status {
-    state: watch::Sender<SubscriptionState>,
-    retry_now: Notify,
-    labels: Labels,
-}
-
-impl Status {
-    fn new(labels: Labels) -> Self {
-        labels.set(SUBSCRIPTION_ACTIVE, 1);
-        Self {
-            state: watch::Sender::new(SubscriptionState::Active),
-            retry_now: Notify::new(),
-            labels,
-        }
-    }
-
-    pub(crate) fn state(&self) -> SubscriptionState {
-        self.state.borrow().clone()
-    }
-
-    /// Succeeds if the subscription is active. A lost subscription is retried once, immediately.
-    pub(crate) async fn ensure_active(&self) -> Result<(), TransportError> {
-        let mut state = self.state.subscribe();
-        if matches!(*state.borrow_and_update(), SubscriptionState::Lost(_)) {
-            self.retry_now.notify_one();
-            // This cannot fail while `self` holds the sender.
-            let _ = state.changed().await;
-        }
-        self.state().error().cloned().map_or(Ok(()), Err)
-    }
-
-    fn set(&self, state: SubscriptionState) {
-        self.labels.set(SUBSCRIPTION_ACTIVE, usize::from(state.is_active()));
-        self.state.send_replace(state);
-    }
-
-    /// Sets the state to `Closed`. Only the first error is recorded.
-    fn end(&self, error: TransportError) {
-        if !matches!(self.state(), SubscriptionState::Closed(_)) {
-            self.set(SubscriptionState::Closed(error));
-        }
     }
 }
 

@@ -30,27 +30,29 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::event::{EVENT_ID, Event, EventPattern, PatternError};
-use mesh_core::message::names;
+use mesh_core::event::{EVENT_ID, EventPattern, PatternError};
+use mesh_core::log_limit::LogLimit;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{
-    AckKind, Capability, Clock, Delivery, ErrorKind, Operation, Reason, Streams, timeout,
+    AckKind, Capability, Clock, Connection, Delivery, ErrorKind, Operation, Reason, timeout,
 };
-use mesh_core::subject::{Filter, Subject};
+use mesh_core::subject::Filter;
 use mesh_core::text::Printable;
-use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName, Topology};
+use mesh_core::topology::Topology;
 use parking_lot::Mutex;
 
-use crate::broker::Inner;
-use crate::event::ReceivedEvent;
-use crate::failing_keys::FailingKeys;
-use crate::health::window_full;
+use super::delivery::{DecodedEvent, Task, decode};
+use super::failing_keys::FailingKeys;
+use super::handler::{Handler, HandlerState};
+use super::pool::{HandlerPool, Permit};
+use super::registry::{Match, OrderKey, PendingEvent, Registry};
+use super::retry::Circumstance;
+use super::runner::Runner;
+use super::window::Window;
 use crate::keyed::Ticket;
-use crate::observe::{self, Gauge, HandlerContext, Labels};
-use crate::pool::{HandlerPool, Permit};
-use crate::registry::{DecodedEvent, Match, OrderKey, PendingEvent, Registry};
-use crate::retry::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
-use crate::runner::{Backoff, Handler, HandlerState, Runner, Task};
+use crate::observe::{self, Gauge, Labels};
+use crate::settings::Settings;
+use crate::timeout::{DEFAULT_TIMEOUT, RECOVERY_BACKOFF, with_timeout};
 use crate::worker::{Outcome, Release, Slot};
 
 /// How long after the first subscription events wait for further handlers (protocol §3).
@@ -67,65 +69,55 @@ struct DestinationLabels {
     receive_labels: Labels,
 }
 
-pub(crate) struct Dispatcher {
-    /// The consumer that is being read, which follows a change of the credential.
-    pub(crate) current: Mutex<ConsumerRef>,
+pub(super) struct Dispatcher {
     clock: Arc<dyn Clock>,
-    pub(crate) pool: Arc<HandlerPool>,
-    pub(crate) runner: Runner,
+    pub(super) pool: Arc<HandlerPool>,
+    pub(super) runner: Runner,
     /// Whether the broker can delay a redelivery.
     has_delayed_nak: bool,
 
-    pub(crate) registry: Arc<Registry>,
+    pub(super) registry: Arc<Registry>,
     /// The monotonic time at which [`STARTUP`] ends.
     startup_end: Duration,
     missing_handler: Arc<Handler>,
-    streams: Arc<dyn Streams>,
-    /// The number of unsettled events at which the broker stops delivering.
-    window: usize,
-    /// What to tell the user when failing events have filled the window.
-    pub(crate) window_full: &'static str,
-    /// The monotonic time before which a full window is not logged again.
-    next_warning: Mutex<Duration>,
+    pub(super) window: Window,
+    window_warnings: LogLimit,
     failing_keys: Mutex<FailingKeys>,
 
-    pub(crate) labels: Labels,
+    pub(super) labels: Labels,
     destinations: Vec<(Filter, DestinationLabels)>,
     other_destination: DestinationLabels,
     in_flight: Gauge,
-    pub(crate) awaiting_handler: Gauge,
-    pub(crate) ordering_blocked: Gauge,
-    pub(crate) awaiting_dead_letter: Gauge,
+    pub(super) awaiting_handler: Gauge,
+    pub(super) ordering_blocked: Gauge,
+    pub(super) awaiting_dead_letter: Gauge,
 }
 
 impl Dispatcher {
-    pub(crate) fn new(
-        consumer: ConsumerName,
-        broker: &Inner,
-        streams: Arc<dyn Streams>,
-        window: usize,
+    pub(super) fn new(
+        connection: &Connection,
+        settings: &Settings,
+        window: Window,
+        runner: Runner,
+        labels: Labels,
     ) -> Result<Self, PatternError> {
-        let clock = broker.connection.clock();
-        let capabilities = broker.connection.transport().capabilities();
-        let labels = broker.observer.labels.consumer(&consumer);
+        let clock = connection.clock();
+        let capabilities = connection.transport().capabilities();
         let destination = |pattern: &str| {
             let labels = labels.destination(Topology::events(pattern));
             DestinationLabels { receive_labels: labels.operation("subscribe", "receive"), labels }
         };
-        let consumes = EventPattern::minimal_filters(&broker.settings.consumes);
+        let consumes = EventPattern::minimal_filters(&settings.consumes);
         Ok(Self {
-            current: Mutex::new(ConsumerRef::new(StreamName::Events, consumer)),
-            pool: Arc::new(HandlerPool::new(broker.settings.concurrency, Arc::clone(clock))),
-            runner: Runner::new(broker, &labels),
+            pool: Arc::new(HandlerPool::new(settings.concurrency, Arc::clone(clock))),
+            runner,
             clock: Arc::clone(clock),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
-            registry: Arc::new(Registry::new(&broker.settings.consumes)),
+            registry: Arc::new(Registry::new(&settings.consumes)),
             startup_end: clock.monotonic().saturating_add(STARTUP),
             missing_handler: Arc::new(Handler::missing(&labels)?),
-            streams,
             window,
-            window_full: window_full(broker.connection.broker(), broker.settings.delivery.ordered),
-            next_warning: Mutex::default(),
+            window_warnings: LogLimit::new(1, WARNING_INTERVAL),
             failing_keys: Mutex::default(),
             destinations: consumes
                 .iter()
@@ -142,7 +134,7 @@ impl Dispatcher {
 
     /// Immediately reserves the delivery's position among events with the same ordering key, and
     /// returns the future that processes it.
-    pub(crate) fn dispatch(
+    pub(super) fn dispatch(
         self: &Arc<Self>,
         delivery: Delivery,
         slot: Slot,
@@ -334,7 +326,7 @@ impl Dispatcher {
         }
     }
 
-    pub(crate) fn is_starting(&self) -> bool {
+    pub(super) fn is_starting(&self) -> bool {
         self.clock.monotonic() < self.startup_end
     }
 
@@ -370,7 +362,7 @@ impl Dispatcher {
         let mut first_failure = None;
         for Match { handler, ticket } in matches {
             let state = match ticket {
-                None => self.runner.run(handler, decoded, self.backoff(handler), task).await?,
+                None => self.runner.run(handler, decoded, self.circumstance(handler), task).await?,
                 Some(Ok(ticket)) => {
                     self.run_in_order(handler, decoded, ticket, labels, task).await?
                 }
@@ -400,39 +392,34 @@ impl Dispatcher {
         })
     }
 
-    /// Keeps events without a handler from filling the window, as they would after a handler has been
-    /// deleted. Without backoff, they soon reach a replica that has the handler, or the dead letters.
-    fn backoff(&self, handler: &Arc<Handler>) -> Backoff {
+    fn circumstance(&self, handler: &Arc<Handler>) -> Circumstance {
         if !Arc::ptr_eq(handler, &self.missing_handler) {
-            return Backoff::Wait;
+            return Circumstance::Ordinary;
         }
-        let is_half_full = self.waiting_retries() >= self.window / 2;
+        let is_half_full = self.waiting_retries() >= self.window.size / 2;
         // On NATS, the retries of other replicas are in the same window.
-        if is_half_full || self.is_window_full() { Backoff::Skip } else { Backoff::Wait }
+        if is_half_full || self.window.state().full {
+            Circumstance::Crowding
+        } else {
+            Circumstance::Ordinary
+        }
     }
 
     fn consumer(&self) -> ConsumerName {
-        self.current.lock().consumer.clone()
-    }
-
-    fn is_window_full(&self) -> bool {
-        let consumer = self.current.lock().clone();
-        self.streams.subscriber_state(&consumer).is_some_and(|state| state.full)
+        self.window.consumer().consumer
     }
 
     /// Returns the number of retries that are not due yet, or wait for a place.
-    pub(crate) fn waiting_retries(&self) -> usize {
+    pub(super) fn waiting_retries(&self) -> usize {
         self.runner.waiting_retries() + self.pool.queued_retries()
     }
 
     /// Counts a retry, and warns if the window leaves handlers idle.
     fn report_retry(&self, labels: &Labels) {
         labels.increment(observe::RETRIES);
-        let now = self.clock.monotonic();
-        let is_due = now >= *self.next_warning.lock();
-        if is_due && self.pool.has_free_handler() && self.is_window_full() {
-            *self.next_warning.lock() = now + WARNING_INTERVAL;
-            tracing::warn!(consumer = %self.consumer().display_name(), "{}", self.window_full);
+        let leaves_handlers_idle = self.pool.has_free_handler() && self.window.state().full;
+        if leaves_handlers_idle && self.window_warnings.admit(self.clock.monotonic()) {
+            tracing::warn!(consumer = %self.consumer().display_name(), "{}", self.window.advice);
         }
     }
 
@@ -450,9 +437,10 @@ impl Dispatcher {
             let _ordering_blocked = self.ordering_blocked.enter();
             task.wait(ticket.wait()).await?;
         }
-        let backoff = self.failing_keys.lock().backoff(ticket.key(), handler, task.arrival);
+        let circumstance =
+            self.failing_keys.lock().circumstance(ticket.key(), handler, task.arrival);
         loop {
-            let state = self.runner.run(handler, decoded, backoff, task).await?;
+            let state = self.runner.run(handler, decoded, circumstance, task).await?;
             let HandlerState::Retry { delay, .. } = state else {
                 let now = self.clock.monotonic();
                 self.failing_keys.lock().record_result(ticket, handler, &state, now);
@@ -462,35 +450,4 @@ impl Dispatcher {
             self.runner.wait_for_retry(delay, task).await?;
         }
     }
-}
-
-/// Decodes the event in a delivery. The emitter is the module in the subject.
-fn decode(delivery: &Delivery, consumer: ConsumerName) -> Result<DecodedEvent, Reason> {
-    let message = delivery.message();
-    let undecodable = |error: &dyn std::fmt::Display| Reason::undecodable(error.to_string());
-    let (module, name, replayed) = match MeshSubject::parse(message.subject()) {
-        Ok(MeshSubject::Event { module, event }) => (module, event, false),
-        Ok(MeshSubject::Replay { module, event, .. }) => (module, event, true),
-        Ok(_) => return Err(Reason::undecodable("not the subject of an event")),
-        Err(error) => return Err(undecodable(&error)),
-    };
-    let event = Event::decode(message.headers().iter(), message.payload().clone())
-        .map_err(|error| undecodable(&error))?;
-    // Each replay has its own count of attempts, so it needs a number that tells it from others.
-    let replay_id = || message.headers().value(names::REPLAY_ID.as_str())?.parse().ok();
-    Ok(DecodedEvent {
-        name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
-        event: ReceivedEvent {
-            module,
-            sender_verified: delivery.is_sender_verified(),
-            name,
-            event,
-            consumer,
-            attempt: 1,
-            replayed,
-            interrupted: false,
-            context: HandlerContext::default(),
-        },
-        replay: replayed.then(|| replay_id().or(delivery.info().sequence).unwrap_or_default()),
-    })
 }
