@@ -31,6 +31,8 @@ pub struct Error {
     pub location: Option<String>,
     /// The next step, in terms of the `mesh` command.
     pub hint: String,
+    #[serde(skip)]
+    pub(crate) doubts_directory: bool,
 }
 
 /// The category of an [`Error`].
@@ -61,7 +63,13 @@ impl Error {
         message: impl fmt::Display,
         hint: impl Into<String>,
     ) -> Self {
-        Self { kind, message: message.to_string(), location: None, hint: hint.into() }
+        Self {
+            kind,
+            message: message.to_string(),
+            location: None,
+            hint: hint.into(),
+            doubts_directory: false,
+        }
     }
 
     pub(crate) fn invalid(message: impl fmt::Display, hint: impl Into<String>) -> Self {
@@ -80,6 +88,13 @@ impl Error {
     pub(crate) fn io(path: &Path) -> impl Fn(io::Error) -> Self {
         let hint = "check the path, its permissions and the free disk space";
         move |error| Self::new(ErrorKind::Storage, error, hint).at(path)
+    }
+
+    /// Starts the hint with the likeliest cause: the command runs in another directory than the mesh.
+    pub(crate) fn doubt_directory(self) -> Self {
+        let hint =
+            format!("if the mesh is running, use the directory that has its .mesh; {}", self.hint);
+        Self { hint, doubts_directory: true, ..self }
     }
 
     /// Sets the location. It is redacted in case a URL was given instead of a path.

@@ -76,7 +76,25 @@ pub(crate) struct Silence {
     retry_at: Option<Instant>,
 }
 
+/// What a [`Silence`] allows at some moment.
+#[derive(Debug, Clone, Copy)]
+enum Stage {
+    /// An election may explain it, so an ordered queue is not fetched from.
+    Recent,
+    Lasting,
+    /// A fetch has failed, and the next one is not due.
+    BackingOff,
+}
+
 impl Silence {
+    fn stage(self) -> Stage {
+        match self.retry_at {
+            Some(time) if Instant::now() < time => Stage::BackingOff,
+            _ if self.since.elapsed() < ELECTION_TIME => Stage::Recent,
+            _ => Stage::Lasting,
+        }
+    }
+
     /// Returns the state after a fetch. A single failure can be another queue's, because they share a
     /// connection.
     fn after_fetch(self, is_confirmed: bool) -> Self {
@@ -125,11 +143,11 @@ pub(crate) async fn confirmed(
 
         let new = Silence { since: Instant::now(), retry_at: None };
         let silence = *session.silences.lock().entry(name.to_owned()).or_insert(new);
-        let may_be_election = silence.since.elapsed() < ELECTION_TIME;
-        let has_just_failed = silence.retry_at.is_some_and(|time| Instant::now() < time);
-        if has_just_failed || (is_ordered && may_be_election) {
-            continue;
-        }
+        let stage = match silence.stage() {
+            Stage::BackingOff => continue,
+            Stage::Recent if is_ordered => continue,
+            stage => stage,
+        };
         let declared_at = Instant::now();
         let attempt = match (held, LockQueues::of(name)) {
             (Some(lock), _) => Attempt::Taken(lock.clone()),
@@ -139,12 +157,12 @@ pub(crate) async fn confirmed(
             (None, None) => Attempt::Missing,
         };
         is_ordered = !matches!(attempt, Attempt::Missing);
-        let lock = match attempt {
-            Attempt::Missing => None,
-            Attempt::Taken(lock) if !may_be_election => Some(lock),
+        let lock = match (attempt, stage) {
+            (Attempt::Missing, _) => None,
+            (Attempt::Taken(lock), Stage::Lasting) => Some(lock),
             // Finding that a node has crashed takes seconds, after which the declare is outdated.
-            Attempt::NodeDown if !may_be_election && declared_at.elapsed() < ELECTION_TIME => None,
-            Attempt::Taken(_) | Attempt::NodeDown | Attempt::Busy => continue,
+            (Attempt::NodeDown, Stage::Lasting) if declared_at.elapsed() < ELECTION_TIME => None,
+            _ => continue,
         };
 
         let fetch = |channel| fetch(channel, name.to_owned(), lock);

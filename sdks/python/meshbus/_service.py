@@ -9,7 +9,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack
 
 from ._blocking import RECONNECT_DELAY, BlockingClient, render_manifest
 from ._broker import Broker, Options, check_handler, check_options, exit_process, logger, start_runtime, until_signal
@@ -21,6 +21,20 @@ from ._types import Context, Event, Published, Subscription, ToolCall
 
 Handler = TypeVar("Handler", bound=Callable[..., object])
 Step = Callable[[], Awaitable[None]]
+
+
+class _Tool(NamedTuple):
+    name: str
+    description: str
+    handler: Callable[[ToolCall], object]
+
+
+class _Payload(NamedTuple):
+    """A type that the manifest describes: the data of the event `name`, or the input or output of that tool."""
+
+    role: Literal["data", "input", "output"]
+    name: str
+    type: object
 
 
 class Service:
@@ -62,16 +76,15 @@ class Service:
         check_options(options)
         self.name = name
         self.blocking = BlockingClient(self)
-        # What each type describes, the name of its event or tool, and the type.
-        self._types: list[tuple[str, str, object]] = []
+        self._payloads: list[_Payload] = []
         if isinstance(emits, Mapping):
-            self._types = [("data", event, type) for event, type in emits.items() if type is not None]
+            self._payloads = [_Payload("data", event, type) for event, type in emits.items() if type is not None]
             emits = list(emits)
         self._declared = {"name": name, "version": version, "sdk": "mesh-python", "emits": emits, "calls": calls}
         self._delivery = dict(delivery or {})
         self._options = options
         self._subscriptions: list[Subscription] = []
-        self._tools: list[tuple[str, str, Callable[[ToolCall], object]]] = []
+        self._tools: list[_Tool] = []
         self._broker: Broker | None = None
         self._is_in_test_mesh = False
 
@@ -100,12 +113,12 @@ class Service:
 
         def register(handler: Handler) -> Handler:
             self._check_stopped()
-            self._tools.append((tool, inspect.getdoc(handler) or tool, with_payload(handler, ToolCall)))
+            self._tools.append(_Tool(tool, inspect.getdoc(handler) or tool, with_payload(handler, ToolCall)))
             signature = inspect.signature(handler, eval_str=True)
             input = next((it.annotation for it in signature.parameters.values()), Any)
-            for of, type in ("input", input), ("output", signature.return_annotation):
-                if type not in (signature.empty, Any, ToolCall, ToolCall | None):
-                    self._types.append((of, tool, type))
+            for payload in _Payload("input", tool, input), _Payload("output", tool, signature.return_annotation):
+                if payload.type not in (signature.empty, Any, ToolCall, ToolCall | None):
+                    self._payloads.append(payload)
             return handler
 
         _check_name(tool)
@@ -150,12 +163,12 @@ class Service:
         A type that cannot be described in the manifest is omitted, with a warning.
         """
         schemas = []
-        for of, name, type in self._types:
+        for role, name, type in self._payloads:
             try:
-                if schema := json_schema(type, "validation" if of == "input" else "serialization"):
-                    schemas.append({"of": of, "name": name, "text": encode(schema)})
+                if schema := json_schema(type, "validation" if role == "input" else "serialization"):
+                    schemas.append({"of": role, "name": name, "text": encode(schema)})
             except Exception as error:
-                logger.warning("omitting the schema for the %s of %s: %s", of, name, error)
+                logger.warning("omitting the schema for the %s of %s: %s", role, name, error)
         return render_manifest({"service": self._declaration(), "schemas": schemas}, self._options)
 
     def run(self) -> None:
@@ -222,7 +235,7 @@ class Service:
         self._print_manifest_if_asked()
         broker = self._broker = await start_runtime(self._options | {"endpoints": None} if in_memory else self._options)
         steps: list[Step] = [lambda: broker._initialize({"service": self._declaration(), "inMemory": in_memory})]
-        steps += [functools.partial(broker.handle, name, handler) for name, _, handler in self._tools]
+        steps += [functools.partial(broker.handle, tool.name, tool.handler) for tool in self._tools]
         # Events come last, because subscribing starts their delivery.
         if self._subscriptions:
             steps.append(lambda: broker.subscribe_all(self._subscriptions))
@@ -284,7 +297,7 @@ class Service:
         is_ordered = any(it.ordered_by is not None for it in self._subscriptions)
         return self._declared | {
             "consumes": [it.pattern for it in self._subscriptions],
-            "tools": [{"name": name, "description": description} for name, description, _ in self._tools],
+            "tools": [{"name": tool.name, "description": tool.description} for tool in self._tools],
             "delivery": ({"ordered": True} if is_ordered else {}) | self._delivery,
         }
 

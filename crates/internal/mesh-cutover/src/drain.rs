@@ -44,8 +44,8 @@ use mesh_core::port::Restrictions;
 use mesh_core::time::Timestamp;
 
 use crate::observation::Observation;
-use crate::status::Survey;
-use crate::{ACCOUNTS, Cutover, CutoverError, DISCONNECT, Phase, Record, Result, Round, User, all};
+use crate::survey::Survey;
+use crate::{Cutover, CutoverError, Phase, Record, Result, Round, Step, User, all};
 
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How many users are closed at a time. If all reconnected at once, that would delay their events.
@@ -247,7 +247,10 @@ impl Cutover {
             return Ok(None);
         }
         if !names.is_empty() {
-            match self.request(DISCONNECT, self.ports.accounts.disconnect(&user.principal)).await {
+            match self
+                .request(Step::Disconnect, self.ports.accounts.disconnect(&user.principal))
+                .await
+            {
                 // Even a healthy broker is slow to close a frozen client. The command can still end
                 // with its status, and the next one repeats this step.
                 Err(CutoverError::TimedOut { .. }) => return Ok(None),
@@ -268,7 +271,8 @@ impl Cutover {
     }
 
     pub(crate) async fn restrict(&self, user: &User, restrictions: Restrictions) -> Result<()> {
-        self.request(ACCOUNTS, self.ports.accounts.restrict(&user.principal, restrictions)).await
+        self.request(Step::Accounts, self.ports.accounts.restrict(&user.principal, restrictions))
+            .await
     }
 }
 

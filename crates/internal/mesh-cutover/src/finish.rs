@@ -27,8 +27,8 @@ use mesh_core::port::ErrorKind;
 
 use crate::hosts::advise_on_nodes;
 use crate::{
-    ACCOUNTS, Command, Cutover, CutoverError, Phase, Record, Result, SOURCE, Status, UserState,
-    WaitingKind, all, blocked,
+    Command, Cutover, CutoverError, Phase, Record, Result, Status, Step, UserState, WaitingKind,
+    all, blocked,
 };
 
 impl Cutover {
@@ -148,7 +148,9 @@ impl Cutover {
         let is_unreachable =
             self.ports.source.as_ref().is_err_and(|error| error.kind() != ErrorKind::Denied);
         let lacks_queue = match &survey.source_error {
-            Some(CutoverError::Broker { step, .. }) => step == SOURCE && self.ports.source.is_ok(),
+            Some(CutoverError::Broker { step, .. }) => {
+                *step == Step::Source && self.ports.source.is_ok()
+            }
             _ => false,
         };
         if !is_unreachable && !lacks_queue {
@@ -268,6 +270,6 @@ impl Cutover {
     }
 
     async fn remove_user(&self, user: &Principal) -> Result<()> {
-        self.request(ACCOUNTS, self.ports.accounts.remove_user(user)).await
+        self.request(Step::Accounts, self.ports.accounts.remove_user(user)).await
     }
 }

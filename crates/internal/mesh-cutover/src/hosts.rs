@@ -6,9 +6,7 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
 
-use crate::{
-    CONTROLLER, Cutover, Finding, Phase, Record, Status, StorageError, Waiting, WaitingKind,
-};
+use crate::{Cutover, Finding, Phase, Record, Status, Step, StorageError, Waiting, WaitingKind};
 
 /// The controller of a mesh whose hosts receive their credentials in declarations.
 #[async_trait]
@@ -30,7 +28,7 @@ impl Cutover {
                     "outstanding builds: {count}; see `mesh build list`. To fail them, start a \
                      builder's host with `--build-command false`"
                 );
-                Vec::from_iter((count > 0).then(|| waiting(None, message)))
+                Vec::from_iter((count > 0).then(|| Waiting::new(WaitingKind::Controller, message)))
             }),
             // The hosts cannot reach the target until they are enrolled again.
             Phase::Finishing if record.was_unarmed => return Vec::new(),
@@ -40,14 +38,16 @@ impl Cutover {
                 .map(|lagging| nodes(lagging, record)),
             _ => return Vec::new(),
         };
-        conditions.unwrap_or_else(|error| vec![waiting(None, format!("controller: {error}"))])
+        conditions.unwrap_or_else(|error| {
+            vec![Waiting::new(WaitingKind::Controller, format!("controller: {error}"))]
+        })
     }
 
     async fn ask_controller<T>(
         &self,
         request: impl Future<Output = Result<T, StorageError>> + Send,
     ) -> Result<T, StorageError> {
-        self.limit(CONTROLLER, request).await?
+        self.limit(Step::Controller, request).await?
     }
 }
 
@@ -63,12 +63,8 @@ pub(crate) fn advise_on_nodes(mut status: Status) -> Status {
 fn nodes(lagging: Vec<NodeName>, record: &Record) -> Vec<Waiting> {
     let users = lagging.into_iter().map(|node| Principal::Host { node }.amqp_user());
     let conditions = users.filter(|user| !record.abandoned.contains(user)).map(|user| {
-        let message = format!("{user} has not confirmed its credentials on the target yet");
-        waiting(Some(user), message)
+        let condition = "has not confirmed its credentials on the target yet";
+        Waiting::for_user(WaitingKind::Controller, &user, condition)
     });
     conditions.collect()
-}
-
-fn waiting(user: Option<String>, message: String) -> Waiting {
-    Waiting { kind: WaitingKind::Controller, user, message }
 }

@@ -1,9 +1,12 @@
 #![doc = include_str!("../README.md")]
 
 // `journal` has the phases. `switch`, `drain`, `finish` and `rollback` have the commands' steps.
-// A step that waits runs in rounds (`wait`): it surveys both brokers (`status`), which yields an
-// `observation` of each user, and acts on that. Only what the brokers cannot show is journalled.
+// A step that waits runs in rounds (`wait`): it reads both brokers (`survey`), which yields an
+// `observation` of each user and a `status` with `advice`, and acts on that. Only what the brokers
+// cannot show is journalled.
+mod advice;
 mod drain;
+mod error;
 #[cfg(feature = "files")]
 mod files;
 mod finish;
@@ -17,6 +20,7 @@ mod report;
 mod retire;
 mod rollback;
 mod status;
+mod survey;
 mod switch;
 mod target;
 mod wait;
@@ -27,6 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+pub use error::{CutoverError, Step};
+use error::{blocked, broker, storage};
 #[cfg(feature = "files")]
 pub use files::{FileCredentials, FileJournal};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -49,14 +55,6 @@ use wait::{Reported, Round, TimeLimit};
 const CONCURRENCY: usize = 32;
 /// The maximum age of the source's statistics.
 const STATISTICS_LAG: Duration = Duration::from_secs(10);
-
-// The steps that errors name.
-const ACCOUNTS: &str = "a request to the source broker's management API";
-const SOURCE: &str = "a request to the source broker";
-const TARGET: &str = "a request to the target broker";
-const DISCONNECT: &str = "a request to close a user's connections to the source broker";
-const IMPORT: &str = "moving messages to the target's dead letters";
-const CONTROLLER: &str = "a request to the controller";
 
 type Result<T, E = CutoverError> = std::result::Result<T, E>;
 
@@ -320,15 +318,15 @@ impl Cutover {
     }
 
     fn source(&self) -> Result<&Connection> {
-        self.ports.source.as_ref().map_err(|error| broker(SOURCE)(error.clone()))
+        self.ports.source.as_ref().map_err(|error| broker(Step::Source)(error.clone()))
     }
 
     fn target(&self) -> Result<&Connection> {
-        self.ports.target.as_ref().map_err(|error| broker(TARGET)(error.clone()))
+        self.ports.target.as_ref().map_err(|error| broker(Step::Target)(error.clone()))
     }
 
     fn target_admin(&self) -> Result<&dyn LogAdministration> {
-        Ok(&**self.target()?.require_log().map_err(broker(TARGET))?)
+        Ok(&**self.target()?.require_log().map_err(broker(Step::Target))?)
     }
 
     fn report(&self, step: &'static str, user: Option<&User>, message: impl Into<String>) {
@@ -349,69 +347,4 @@ fn all<T: Send, E: Send, F: Future<Output = Result<T, E>> + Send>(
 ) -> stream::TryCollect<stream::Buffered<stream::Iter<std::vec::IntoIter<F>>>, Vec<T>> {
     // Without the iterator's closures in its type, the compiler can prove that the future is `Send`.
     stream::iter(futures.collect::<Vec<_>>()).buffered(CONCURRENCY).try_collect()
-}
-
-/// The reason why a command failed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum CutoverError {
-    /// The command is not valid in this phase. Nothing was changed.
-    #[error("cannot {command} while the cutover is {phase}: {}", advice(*command, *phase))]
-    OutOfOrder {
-        /// The command that was refused.
-        command: Command,
-        /// The phase in the journal.
-        phase: Phase,
-        /// The command that continues the cutover.
-        next: Option<Command>,
-    },
-    /// A precondition does not hold.
-    #[error("{}", .0.iter().map(|finding| &*finding.message).collect::<Vec<_>>().join("\n"))]
-    Blocked(Vec<Finding>),
-    /// A broker failed.
-    #[error("{step} failed (the command can be repeated)")]
-    Broker {
-        /// The operation that failed.
-        step: String,
-        /// The cause.
-        source: TransportError,
-    },
-    /// A broker had not answered when the timeout ended. The request may still take effect.
-    #[error("{step} had no answer within the timeout")]
-    TimedOut {
-        /// The operation that was given up.
-        step: String,
-    },
-    /// The journal or a credential could not be read or written.
-    #[error("{step} failed (the command can be repeated)")]
-    Storage {
-        /// The operation that failed.
-        step: String,
-        /// The cause.
-        source: StorageError,
-    },
-}
-
-fn advice(command: Command, phase: Phase) -> String {
-    match (command, phase) {
-        (Command::Rollback, Phase::Switching) => {
-            "complete `switch` first to keep events in order, or use `rollback --unordered`".into()
-        }
-        (Command::Rollback, _) => {
-            format!("`finish` replaces the source credentials permanently; run `{}`", phase.next())
-        }
-        _ => format!("run `{}`", phase.next()),
-    }
-}
-
-fn blocked(code: &'static str, message: impl Into<String>) -> CutoverError {
-    CutoverError::Blocked(vec![Finding::new(code, message)])
-}
-
-fn broker(step: &'static str) -> impl Fn(TransportError) -> CutoverError {
-    move |source| CutoverError::Broker { step: step.to_owned(), source }
-}
-
-fn storage(step: impl Into<String>) -> impl FnOnce(StorageError) -> CutoverError {
-    move |source| CutoverError::Storage { step: step.into(), source }
 }

@@ -178,6 +178,27 @@ pub struct Waiting {
     pub user: Option<String>,
     /// The condition, and what the operator can do about it.
     pub message: String,
+    /// The message without the user's name.
+    #[serde(skip)]
+    pub(crate) condition: String,
+}
+
+impl Waiting {
+    pub(crate) fn new(kind: WaitingKind, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { kind, user: None, condition: message.clone(), message }
+    }
+
+    /// `condition` continues a sentence that starts with the user's name.
+    pub(crate) fn for_user(kind: WaitingKind, user: &str, condition: impl Into<String>) -> Self {
+        let condition = condition.into();
+        Self {
+            kind,
+            user: Some(user.to_owned()),
+            message: format!("{user} {condition}"),
+            condition,
+        }
+    }
 }
 
 /// The kinds of [`Waiting`].

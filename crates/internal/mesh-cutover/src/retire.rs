@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_core::port::{Activity, BrokerAccounts, Clock, ErrorKind, Remains};
 
-use crate::{ACCOUNTS, Result, Retirement, STATISTICS_LAG, broker};
+use crate::{Result, Retirement, STATISTICS_LAG, Step, broker};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two readings that is not a gap.
@@ -64,7 +64,9 @@ pub async fn retire(
         let now = clock.monotonic();
         let is_quiet = match result {
             Ok(activity) => watch.observe(activity, now),
-            Err(error) if error.kind() == ErrorKind::Denied => return Err(broker(ACCOUNTS)(error)),
+            Err(error) if error.kind() == ErrorKind::Denied => {
+                return Err(broker(Step::Accounts)(error));
+            }
             Err(error) => {
                 watch.previous = None;
                 watch.gap = format!("the broker could not be read: {error}");
@@ -88,7 +90,8 @@ pub async fn retire(
         return Ok(Retirement::Unknown { reason: gap });
     }
 
-    let Remains { mut messages, links } = accounts.remains().await.map_err(broker(ACCOUNTS))?;
+    let Remains { mut messages, links } =
+        accounts.remains().await.map_err(broker(Step::Accounts))?;
     messages.retain(|queue, count| *count != Some(0) && !disposable.contains(queue));
     if !had_clients && messages.is_empty() && links.is_empty() {
         return Ok(Retirement::Proven);

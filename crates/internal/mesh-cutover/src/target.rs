@@ -18,8 +18,8 @@ use mesh_core::port::{AppendOptions, ErrorKind};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
-use crate::status::Survey;
-use crate::{Cutover, Record, Result, TARGET, User, Waiting, WaitingKind, all, broker};
+use crate::survey::Survey;
+use crate::{Cutover, Record, Result, Step, User, Waiting, WaitingKind, all, broker};
 
 /// How long EVENTS stays closed for a publisher that has not seen the marker.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,14 +48,12 @@ impl Cutover {
         let silent = self.announce_marker(record, survey).await?;
         let end = Timestamp::from_millis(record.switched_at).saturating_add(MARKER_TIMEOUT);
         if is_closed && !silent.is_empty() && self.ports.clock.now() < end {
-            let conditions = silent.iter().map(|User { name, .. }| Waiting {
-                kind: WaitingKind::Arming,
-                user: Some(name.clone()),
-                message: format!(
-                    "{name} has a process that has not seen the switch, which waits for it for \
-                     {MARKER_TIMEOUT:?}"
-                ),
-            });
+            let condition = format!(
+                "has a process that has not seen the switch, which waits for it for {MARKER_TIMEOUT:?}"
+            );
+            let conditions = silent
+                .iter()
+                .map(|user| Waiting::for_user(WaitingKind::Arming, &user.name, &condition));
             self.report_conditions(&Vec::from_iter(conditions));
             return Ok(false);
         }
@@ -105,7 +103,7 @@ impl Cutover {
     }
 
     pub(crate) async fn is_events_closed(&self) -> Result<bool> {
-        self.request(TARGET, events_fenced(self.target_admin()?, &self.topology()?)).await
+        self.request(Step::Target, events_fenced(self.target_admin()?, &self.topology()?)).await
     }
 
     pub(crate) async fn resume_consumers(&self, survey: &Survey<'_>) -> Result<()> {
@@ -113,7 +111,7 @@ impl Cutover {
         let consumers = paused.filter_map(|seen| seen.user.consumer.as_ref());
         let admin = self.target_admin()?;
         let requests = consumers.map(|consumer| admin.set_paused(consumer, false));
-        all(requests.map(|request| self.request(TARGET, request))).await.map(drop)
+        all(requests.map(|request| self.request(Step::Target, request))).await.map(drop)
     }
 
     async fn create_marker(&self) -> Result<()> {
@@ -126,32 +124,38 @@ impl Cutover {
             legacy: false,
         });
         let admin = self.target_admin()?;
-        self.request(TARGET, admin.assert(&topology)).await.map(drop)
+        self.request(Step::Target, admin.assert(&topology)).await.map(drop)
     }
 
     pub(crate) async fn delete_marker(&self) -> Result<()> {
-        self.request(TARGET, self.target_admin()?.retire(&marker())).await.map(drop)
+        self.request(Step::Target, self.target_admin()?.retire(&marker())).await.map(drop)
     }
 
     pub(crate) async fn open_events(&self) -> Result<()> {
-        self.request(TARGET, set_events_fenced(self.target_admin()?, &self.topology()?, false))
-            .await
+        self.request(
+            Step::Target,
+            set_events_fenced(self.target_admin()?, &self.topology()?, false),
+        )
+        .await
     }
 
     /// Makes EVENTS refuse events, and waits until it has stored those that it had received.
     pub(crate) async fn close_events(&self) -> Result<()> {
         let topology = self.topology()?;
-        match self.limit(TARGET, set_events_fenced(self.target_admin()?, &topology, true)).await? {
+        match self
+            .limit(Step::Target, set_events_fenced(self.target_admin()?, &topology, true))
+            .await?
+        {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            result => result.map_err(broker(TARGET))?,
+            result => result.map_err(broker(Step::Target))?,
         }
         // The stream refuses this message after it has processed all earlier ones.
         let options = AppendOptions { expected_last: Some(1), ..AppendOptions::default() };
-        let streams = self.target()?.streams().map_err(broker(TARGET))?;
+        let streams = self.target()?.streams().map_err(broker(Step::Target))?;
         let flush = streams.append(Message::new(marker_subject(), ""), options);
-        match self.limit(TARGET, flush).await? {
+        match self.limit(Step::Target, flush).await? {
             Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Full) => Ok(()),
-            result => result.map(drop).map_err(broker(TARGET)),
+            result => result.map(drop).map_err(broker(Step::Target)),
         }
     }
 }

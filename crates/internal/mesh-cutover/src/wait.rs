@@ -6,15 +6,16 @@
 //! any point.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::pin::pin;
 use std::time::Duration;
 
 use mesh_core::port::{Clock, ErrorKind, TransportError, timeout};
 
-use crate::status::Survey;
+use crate::survey::Survey;
 use crate::{
-    ACCOUNTS, Cutover, CutoverError, DISCONNECT, IMPORT, Progress, Record, Result, SOURCE, Status,
-    TARGET, Waiting, WaitingKind, blocked, broker,
+    Cutover, CutoverError, Progress, Record, Result, Status, Step, Waiting, WaitingKind, blocked,
+    broker,
 };
 
 /// How long a request may take before it is reported.
@@ -52,8 +53,8 @@ impl Reported {
 pub(crate) struct TimeLimit {
     /// In monotonic time.
     deadline: Duration,
-    slow: BTreeSet<&'static str>,
-    given_up: BTreeSet<&'static str>,
+    slow: BTreeSet<Step>,
+    given_up: BTreeSet<Step>,
 }
 
 impl TimeLimit {
@@ -70,7 +71,7 @@ impl TimeLimit {
 pub async fn within_deadline<T>(
     clock: &dyn Clock,
     deadline: Duration,
-    step: &str,
+    step: impl Display + Send,
     report: impl FnOnce(Progress),
     request: impl Future<Output = T> + Send,
 ) -> Result<T> {
@@ -81,14 +82,14 @@ pub async fn within_deadline<T>(
     let message = format!("{step} has had no answer for {SLOW_REQUEST:?}");
     report(Progress { step: "waiting", user: None, message });
     let output = timeout(clock, deadline.saturating_sub(clock.monotonic()), request).await;
-    output.ok_or_else(|| CutoverError::TimedOut { step: step.to_owned() })
+    output.ok_or_else(|| CutoverError::TimedOut { step: step.to_string() })
 }
 
 impl Cutover {
     /// Makes a request to the broker that `step` names, within the command's time limit.
     pub(crate) async fn request<T>(
         &self,
-        step: &'static str,
+        step: Step,
         request: impl Future<Output = Result<T, TransportError>> + Send,
     ) -> Result<T> {
         self.limit(step, request).await?.map_err(broker(step))
@@ -97,12 +98,12 @@ impl Cutover {
     /// Like [`request`](Self::request), for a caller that interprets the output itself.
     pub(crate) async fn limit<T>(
         &self,
-        step: &'static str,
+        step: Step,
         request: impl Future<Output = T> + Send,
     ) -> Result<T> {
         // Otherwise, each further request to a frozen broker would prolong the command.
-        if self.time_limit.lock().given_up.contains(step) {
-            return Err(CutoverError::TimedOut { step: step.to_owned() });
+        if self.time_limit.lock().given_up.contains(&step) {
+            return Err(CutoverError::TimedOut { step: step.to_string() });
         }
         let deadline = self.time_limit.lock().deadline;
         let report = |progress| {
@@ -145,11 +146,10 @@ impl Cutover {
         match round {
             Ok(Round::Repeat) if has_time => {}
             Err(CutoverError::Broker { step, source })
-                if has_time && self.may_recover(&step, &source) =>
+                if has_time && self.may_recover(step, &source) =>
             {
                 let message = format!("{step} failed: {source}");
-                let condition = Waiting { kind: WaitingKind::Broker, user: None, message };
-                self.report_conditions(&[condition]);
+                self.report_conditions(&[Waiting::new(WaitingKind::Broker, message)]);
             }
             // The broker is running, so the advice for an outage would not help.
             Err(CutoverError::Broker { source, .. }) if source.kind() == ErrorKind::Unavailable => {
@@ -163,12 +163,12 @@ impl Cutover {
 
     /// Returns whether a failed request is likely to succeed in a later round. A broker that the
     /// command has reached before may be restarting, frozen or electing a leader.
-    fn may_recover(&self, step: &str, error: &TransportError) -> bool {
+    fn may_recover(&self, step: Step, error: &TransportError) -> bool {
         let was_reached = match step {
-            TARGET => self.ports.target.is_ok(),
-            SOURCE | ACCOUNTS | DISCONNECT => self.ports.source.is_ok(),
-            IMPORT => self.ports.source.is_ok() && self.ports.target.is_ok(),
-            _ => false,
+            Step::Target => self.ports.target.is_ok(),
+            Step::Source | Step::Accounts | Step::Disconnect => self.ports.source.is_ok(),
+            Step::Import => self.ports.source.is_ok() && self.ports.target.is_ok(),
+            Step::Clients | Step::Controller => false,
         };
         was_reached && error.is_retryable()
     }
@@ -194,7 +194,7 @@ impl Cutover {
         }
         reported.latest = now;
         reported.messages.retain(|_, time| now < *time + REPEAT_INTERVAL);
-        for Waiting { kind, user, message } in conditions {
+        for Waiting { kind, user, message, condition } in conditions {
             // A proof only waits for the other conditions.
             if *kind == WaitingKind::Proof {
                 continue;
@@ -202,9 +202,7 @@ impl Cutover {
             let reported_at = *reported.messages.entry(message.clone()).or_insert(now);
             if reported_at == now {
                 let step = if *kind == WaitingKind::Backlog { "draining" } else { "waiting" };
-                let without_user = user.as_ref().and_then(|user| message.strip_prefix(user));
-                let message = without_user.unwrap_or(message).trim_start().to_owned();
-                (self.observer)(&Progress { step, user: user.clone(), message });
+                (self.observer)(&Progress { step, user: user.clone(), message: condition.clone() });
             }
         }
     }

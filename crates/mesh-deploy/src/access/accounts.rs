@@ -18,7 +18,7 @@ use crate::broker::{Action, Broker, Changed, Owner, issued};
 use crate::change::Approval;
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
-use crate::project::{BrokerKind, Project, WRONG_DIRECTORY, now, remove, undeclared_installation};
+use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
 
 /// How long to wait for another operation to release the stores. It may be waiting for a reload.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(150);
@@ -195,10 +195,9 @@ fn find_missing(
             Some(State::Live) => {}
             _ if account.is_optional() && source_state != Some(State::Live) => {}
             None if account.file.exists() => {
-                let hint = format!("{WRONG_DIRECTORY}; if nothing uses the file, delete it");
-                return Err(
-                    Error::refused("this mesh did not issue the credential", hint).at(account.file)
-                );
+                let hint = "if nothing uses the file, delete it";
+                let error = Error::refused("this mesh did not issue the credential", hint);
+                return Err(error.doubt_directory().at(account.file));
             }
             _ => {
                 check_writable(&account.file, Overwrite::Replace)?;

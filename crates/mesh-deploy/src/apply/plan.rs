@@ -25,7 +25,7 @@ use crate::cutover::target;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::files::MeshFiles;
-use crate::project::{BrokerKind, Project, WRONG_DIRECTORY, releases};
+use crate::project::{BrokerKind, Project, releases};
 
 /// The changes that would make the brokers match the current mesh files.
 #[derive(Debug, Clone)]
@@ -275,9 +275,9 @@ impl Project {
 
     /// Adds what the operator must know first if the state is missing, or from before a cutover.
     async fn explain(&self, error: Error) -> Error {
-        if !self.applied_file().exists() && !error.hint.starts_with(WRONG_DIRECTORY) {
-            let hint = format!("{WRONG_DIRECTORY}; for a new mesh: {}", error.hint);
-            return Error { hint, ..error };
+        if !self.applied_file().exists() && !error.doubts_directory {
+            let hint = format!("for a new mesh: {}", error.hint);
+            return Error { hint, ..error }.doubt_directory();
         }
         if let Ok(applied) = self.applied_deployment()
             && let Some(events) = target::stranded_events(&applied).await

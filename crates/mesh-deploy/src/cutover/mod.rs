@@ -508,7 +508,7 @@ impl Deadline {
         request: impl Future<Output = T> + Send,
     ) -> Result<T, CutoverError> {
         let report = |progress| self.report(progress);
-        within_deadline(&*self.clock, self.time, &step.to_string(), report, Box::pin(request)).await
+        within_deadline(&*self.clock, self.time, step, report, Box::pin(request)).await
     }
 
     fn report(&self, progress: Progress) {

@@ -384,23 +384,18 @@ pub(crate) fn frozen(action: &str) -> Error {
     Error::refused(format!("cannot {action} during a cutover"), hint)
 }
 
-pub(crate) const WRONG_DIRECTORY: &str =
-    "if the mesh is running, use the directory that has its .mesh";
-
 pub(crate) fn never_applied() -> Error {
     let message = "the mesh has never been started from this directory";
-    let hint = format!("{WRONG_DIRECTORY}; `mesh up` starts a new one");
-    Error::new(ErrorKind::NotRunning, message, hint)
+    Error::new(ErrorKind::NotRunning, message, "`mesh up` starts a new one").doubt_directory()
 }
 
 /// The error for a missing [`Approval::Install`](crate::Approval::Install).
 pub(crate) fn undeclared_installation(command: &str) -> Error {
     let message = "this directory has no state for the broker, and new accounts would replace \
         those of a running mesh";
-    let hint = format!(
-        "{WRONG_DIRECTORY}; only if the broker has never had this mesh, run `{command} --first-install`"
-    );
-    Error::refused(message, hint)
+    let hint =
+        format!("only if the broker has never had this mesh, run `{command} --first-install`");
+    Error::refused(message, hint).doubt_directory()
 }
 
 /// Refuses a state directory or a backup that another version has written.

@@ -30,7 +30,7 @@ use super::interface::Review;
 use super::{issued, tls};
 use crate::connect::local_address;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, Project, WRONG_DIRECTORY};
+use crate::project::{BrokerKind, Project};
 
 /// An address that is silent for this long has no server. It may be one that drops packets until
 /// this directory's server has started.
@@ -179,9 +179,9 @@ async fn refuse_other_server(
 ) -> Result<()> {
     let servers = find_unsupervised(&context.project, addresses(context.bus())).await?;
     let Some(server) = servers.iter().find(|server| !is_expected(server)) else { return Ok(()) };
-    let hint =
-        format!("{WRONG_DIRECTORY}; for a separate mesh, change the addresses under `[bus]`");
-    Err(Error::refused(format!("{server}, so changes here would not reach it"), hint))
+    let hint = "for a separate mesh, change the addresses under `[bus]`";
+    Err(Error::refused(format!("{server}, so changes here would not reach it"), hint)
+        .doubt_directory())
 }
 
 /// A server that answers although none runs in this state directory.
