@@ -1,10 +1,8 @@
 //! Static checks.
 
-use crate::Result;
-use crate::process::{cargo, cargo_tool, command, output, path_with, root, run};
+use crate::process::{cargo, cargo_tool, output, path_with, run};
+use crate::{Result, scripts};
 
-const RUFF: &str = "0.17.8";
-const BIOME: &str = "2.6.12";
 const CARGO_HACK: &str = "0.6.48";
 
 /// The crates that each crate must not depend on, directly or indirectly, with its default
@@ -42,8 +40,8 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
 /// Runs the checks, fastest first.
 pub(crate) fn all() -> Result {
     run(&mut cargo("fmt --all --check"))?;
-    python()?;
-    typescript()?;
+    scripts::python()?;
+    scripts::javascript()?;
     dependencies()?;
     run(&mut cargo("clippy --workspace --all-targets --locked -- -D warnings"))?;
     // An example enables the features of development dependencies, so clippy's output is reused.
@@ -71,31 +69,6 @@ pub(crate) fn minimum_versions() -> Result {
 pub(crate) fn deny(checks: &str) -> Result {
     let arguments = format!("--locked check --hide-inclusion-graph {checks}");
     run(&mut cargo_tool("deny", "0.22.3", &arguments)?)
-}
-
-/// Checks the Python client and the examples' services with Ruff.
-fn python() -> Result {
-    let prefix = format!("target/tools/ruff-{RUFF}");
-    let ruff = root().join(&prefix).join("bin/ruff");
-    if !ruff.exists() {
-        run(command("python3", "-m venv").arg(&prefix))?;
-        run(&mut command(ruff.with_file_name("pip"), &format!("install --quiet ruff=={RUFF}")))?;
-    }
-    let options = "--no-cache --config sdks/python/pyproject.toml sdks/python examples/compose";
-    run(&mut command(&ruff, &format!("format --check {options}")))?;
-    run(&mut command(&ruff, &format!("check {options}")))
-}
-
-/// Checks the TypeScript client with Biome.
-fn typescript() -> Result {
-    let prefix = format!("target/tools/biome-{BIOME}");
-    let biome = root().join(&prefix).join("node_modules/.bin/biome");
-    if !biome.exists() {
-        let install =
-            format!("install --no-audit --no-fund --prefix {prefix} @biomejs/biome@{BIOME}");
-        run(&mut command("npm", &install))?;
-    }
-    run(command(biome, "check --error-on-warnings").current_dir(root().join("sdks/typescript")))
 }
 
 fn dependencies() -> Result {

@@ -5,6 +5,7 @@ mod dist;
 mod fuzz;
 mod lint;
 mod process;
+mod scripts;
 mod test;
 
 use std::process::ExitCode;
@@ -20,7 +21,7 @@ Tasks:
   test [FILTER]...           Install the brokers and run all but the slow tests
   test --full [FILTER]...    Also run the slow tests; without a filter, run every stage
   test --stage NAME...       Run some stages of `--full`; without a name, list them
-  lint                       Check formatting, lints, documentation and crate dependencies
+  lint                       Check formatting, lints, types, documentation and crate dependencies
   audit                      Check the dependencies for security advisories; needs the network
   book                       Build the documentation into target/book
   dist                       Build the archive, the wheel and the npm packages into target/dist

@@ -27,12 +27,12 @@ const MESH: &str = env!("CARGO_BIN_EXE_mesh");
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sdks");
 const INSTALLED: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/sdks");
 
-/// A copy of the package, in which the sources, the tests and the guide have been type-checked.
+/// A copy of the package, in which the tests and the guide's code have been compiled.
 static TYPESCRIPT: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Sdk::TypeScript.copy();
     write_files(Sdk::TypeScript.guide(), &dir.join("test"));
     run(npm("ci --no-audit --no-fund").current_dir(&dir));
-    run(npm("run check").current_dir(&dir));
+    run(npm("run check -- --noCheck").current_dir(&dir));
     dir
 });
 
@@ -41,11 +41,8 @@ static PYTHON: LazyLock<PathBuf> = LazyLock::new(|| {
     let dir = Sdk::Python.copy();
     write_files(Sdk::Python.guide(), &dir.join("tests"));
     run(Command::new(find_python().unwrap()).args(["-m", "venv", "venv"]).current_dir(&dir));
-    let install = "pip install --no-compile --requirement tests/requirements.txt .";
-    for arguments in [install, "mypy meshbus tests"] {
-        let mut python = Command::new(dir.join("venv/bin/python"));
-        run(python.arg("-m").args(arguments.split(' ')).current_dir(&dir));
-    }
+    let install = "-m pip install --no-compile --requirement tests/requirements.txt .";
+    run(Command::new(dir.join("venv/bin/python")).args(install.split(' ')).current_dir(&dir));
     dir
 });
 
@@ -90,13 +87,17 @@ impl Sdk {
     }
 }
 
-/// Writes a guide's code blocks to `dir`. Each starts with a comment that names its file.
-fn write_files(guide: &str, dir: &Path) {
+/// Writes a guide's code blocks to `dir`. Each starts with a comment that names its file. Returns
+/// those names.
+fn write_files<'a>(guide: &'a str, dir: &Path) -> Vec<&'a str> {
+    let mut names = Vec::new();
     let blocks = guide.split("\n```").filter_map(|block| block.split_once('\n'));
     for (_, code) in blocks.filter(|(language, _)| ["python", "ts"].contains(language)) {
         let name = code.split_whitespace().nth(1).unwrap();
         fs::write(dir.join(name), format!("{code}\n")).unwrap();
+        names.push(name);
     }
+    names
 }
 
 /// Returns `PATH` with `directory` first.
