@@ -134,17 +134,18 @@ fn select(filters: &[&str], skipped: &[&str]) -> Result<Command> {
 }
 
 fn oldest_rabbitmq() -> Result {
-    let broker_tests = "--test conformance --test amqp";
-    timed(tests("--oldest", broker_tests)?.args(["--skip", "full_tier"]))?;
+    timed(tests("--oldest", "--test conformance")?.args(["--skip", "full_tier"]))?;
+    timed(tests("--oldest", "--test integration")?.args(["amqp::", "--skip", "full_tier"]))?;
     // Waiting events take another path through the adapter on an older broker.
-    timed(tests("--oldest", "--test sdk")?.args(["waiting_", "--skip", "nats"]))?;
+    timed(tests("--oldest", "--test integration")?.args(["waiting_", "--skip", "nats"]))?;
     timed(tests("--oldest", "--test program")?.args(["cutover::", "rabbitmq_bridge::"]))
 }
 
 fn oldest_nats() -> Result {
     let skipped = NOT_ON_OLDEST_NATS.iter().flat_map(|name| ["--skip", name]);
-    let nats_tests = "--test conformance --test sdk --test nats --test admin";
-    timed(tests("--oldest-nats", nats_tests)?.args(skipped.clone()))?;
+    timed(tests("--oldest-nats", "--test conformance")?.args(skipped.clone()))?;
+    let suites = ["sdk::", "nats::", "admin::"];
+    timed(tests("--oldest-nats", "--test integration")?.args(suites).args(skipped.clone()))?;
     timed(tests("--oldest-nats", "--test program")?.arg("deployment::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))
 }

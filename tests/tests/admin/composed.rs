@@ -21,7 +21,7 @@ use mesh_tests::servers::nats::{NatsConfig, NatsServer, RawNats};
 use mesh_transport_nats::{NatsOptions, connect};
 use serde_json::{Value, json};
 
-use crate::fixture::{MANIFESTS, MESH, TIMEOUT, dial};
+use crate::admin::fixture::{MANIFESTS, MESH, TIMEOUT, dial};
 
 const PASSWORD: &str = "correct horse battery staple";
 const HASH: &str = "$2b$04$abcdefghijklmnopqrstuu7EJV7kdjBBQxyb0HjTh9KS7.Lah/6CG";

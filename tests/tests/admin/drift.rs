@@ -15,7 +15,7 @@ use mesh_transport_mem::InMemoryDurableBroker;
 use serde_json::json;
 
 use self::Change::{Recreate, Update};
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 const MAIL: &str = "EVENTS/n1_mail";
 /// A push consumer.

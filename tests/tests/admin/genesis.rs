@@ -11,7 +11,7 @@ use mesh_tests::servers::rabbit::{self, Account};
 use mesh_transport_amqp::{AmqpOptions, connect};
 use serde_json::{Value, json};
 
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 #[tokio::test]
 async fn genesis_creates_everything_once() {

@@ -17,7 +17,7 @@ use mesh_core::topology::{ConsumerRef, StreamName, Topology};
 use mesh_tests::servers::nats::MeshServer;
 use tokio::sync::Notify;
 
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Fault {

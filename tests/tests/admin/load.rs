@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 const IDLE_CLIENTS: usize = 300;
 const CHANGES: usize = 50;

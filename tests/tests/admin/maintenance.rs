@@ -25,8 +25,8 @@ use mesh_tests::wait::wait_until;
 use mesh_transport_mem::InMemoryDurableBroker;
 use tokio::task::JoinSet;
 
-use crate::fixture::{TIMEOUT, TestBus, mail_consumer, publish};
-use crate::interrupted::{Fault, Faulty};
+use crate::admin::fixture::{TIMEOUT, TestBus, mail_consumer, publish};
+use crate::admin::interrupted::{Fault, Faulty};
 
 const SOLD: &str = "mesh.events.shop.sold";
 const CLOSED: &str = "mesh.events.shop.closed";

@@ -9,7 +9,7 @@ use mesh_testkit::fixtures::consumer;
 use mesh_tests::servers::nats::MeshCluster;
 use serde_json::json;
 
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 async fn inspect(bus: &TestBus, ignore_before: Option<Timestamp>) -> Status {
     Status::inspect(&Genesis::new(&topology()), &bus.controller, ignore_before).await.unwrap()

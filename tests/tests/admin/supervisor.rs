@@ -15,7 +15,7 @@ use mesh_server::dir::{BusDir, Outcome};
 use mesh_server::supervisor::{Command, ExitStatus, StartError};
 use mesh_tests::servers::nats::{Layout, RawNats};
 
-use crate::fixture::*;
+use crate::admin::fixture::*;
 
 fn signal(pid: Option<u32>, signal: &str) {
     let status =

@@ -26,7 +26,7 @@ use mesh_transport_amqp::{Endpoint, connect_lapin};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
+use crate::amqp::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
 
 async fn launch(config: &str) -> RabbitServer {
     RabbitServer::launch(RabbitConfig::new().with(config)).await.unwrap()

@@ -8,7 +8,7 @@ use mesh_tests::servers::{Port, Proxy};
 use mesh_transport_amqp::{Endpoint, Tls, Trust, connect};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
-use crate::{EVENT, StateRecorder, TOOL, options};
+use crate::amqp::{EVENT, StateRecorder, TOOL, options};
 
 /// Returns the endpoint of a URL list that trusts the certificate of the shared node as a root.
 async fn endpoint(urls: &str) -> Endpoint {

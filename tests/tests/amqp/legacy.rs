@@ -16,7 +16,7 @@ use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-use crate::accounts::{import, resolve};
+use crate::amqp::accounts::{import, resolve};
 
 const MESH: &str = r#"
 nodes = [{ name = "n1" }]

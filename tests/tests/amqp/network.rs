@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
+use crate::amqp::{EVENT, EVENT_QUEUE, StateRecorder, TOOL, options, with_event_queue};
 
 const SHORT: Duration = Duration::from_millis(300);
 

@@ -10,7 +10,7 @@ use mesh_tests::wait::wait_until;
 use mesh_transport_amqp::{AmqpOptions, Endpoint, connect};
 use tracing::level_filters::LevelFilter;
 
-use crate::{EVENT, TOOL};
+use crate::amqp::{EVENT, TOOL};
 
 const URL: &str = "MESH_TEST_AMQP_URL";
 const PIN: &str = "MESH_TEST_AMQP_PIN";
@@ -60,7 +60,7 @@ async fn connection_leaves_no_thread_and_logs_no_secret_or_error() {
     let fixture = Fixture::new().await.with_exchanges().await;
     let secret = password("n1.mail");
     let output = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "process::connection_leaves_no_thread_and_logs_no_secret_or_error"])
+        .args(["--exact", "amqp::process::connection_leaves_no_thread_and_logs_no_secret_or_error"])
         .env(URL, fixture.host.url_for("n1.mail", &secret))
         .env(PIN, &fixture.fingerprint)
         .output()

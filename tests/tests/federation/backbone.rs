@@ -9,7 +9,7 @@ use mesh_federation::{
 };
 use std::collections::BTreeSet;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(all: only_owner_can_subscribe_to_mailbox, wildcard_subscriptions_are_refused);
 test_on!({ nats: Nats, amqp: AmqpMemoryBus }: gateways_share_their_realms_mailboxes);

@@ -13,7 +13,7 @@ use mesh_core::name::RealmName;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::interop::python;
+use crate::federation::interop::python;
 
 const MAX_BYTES: usize = 1 << 20;
 

@@ -6,7 +6,7 @@ use mesh_federation::{CallOptions, RemoteError, WatchEvent};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use tokio::task::JoinSet;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(
     { nats: Nats, full_tier_nats_memory_bus: NatsMemoryBus, full_tier_amqp: PrivateAmqp }:

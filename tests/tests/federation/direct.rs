@@ -8,7 +8,7 @@ use mesh_core::port::SubscribeOptions;
 use mesh_federation::{DirectError, DirectErrorKind, DirectRoute, RemoteError};
 use parking_lot::Mutex;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!({ memory: Memory }: direct_delivery_is_preferred, direct_delivery_in_doubt_is_not_resent);
 test_on!(

@@ -6,7 +6,7 @@ use mesh_federation::lease::FederationOptions;
 use mesh_federation::session::{SessionOptions, SessionsFacade};
 use serde_json::Value;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(
     all:

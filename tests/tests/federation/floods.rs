@@ -6,7 +6,7 @@ use mesh_federation::edge::EdgeRules;
 use mesh_federation::{OsRandom, SharedReplayGuard};
 use mesh_store::Store;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 // Floods measure the memory of the whole process.
 test_on!(Exclusive, { nats: NatsMemoryBus }: hostile_peer_does_not_affect_listed_peer);

@@ -6,7 +6,7 @@ use mesh_federation::Call;
 use mesh_federation::edge::EdgeRules;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 // The guards do not depend on the broker, so the default tier uses only one real broker.
 test_on!(

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 const RUST_REALM: &str = "acme.com";
 const PYTHON_REALM: &str = "été.example";

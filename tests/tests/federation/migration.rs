@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::task::JoinSet;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(all: switching_profiles_under_load_loses_nothing);
 test_on!(

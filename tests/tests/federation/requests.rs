@@ -2,7 +2,7 @@
 
 use mesh_federation::Call;
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(
     all:

@@ -6,7 +6,7 @@ use mesh_core::name::RealmName;
 use mesh_core::port::PublishOptions;
 use mesh_federation::router::{DropReason, RouterBridge, RouterOptions, Routes};
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 test_on!(
     all:

@@ -22,7 +22,7 @@ use mesh_tests::harness::nats::plain_endpoint;
 use mesh_tests::servers::nats::{Layout, NatsConfig, NatsServer};
 use mesh_transport_nats::{BucketSettings, NatsBucket, NatsKv, NatsOptions};
 
-use crate::fixture::*;
+use crate::federation::fixture::*;
 
 const MX: MailboxKind = MailboxKind::Mx(Shard(0));
 const DUPLICATE: &str = "duplicate";

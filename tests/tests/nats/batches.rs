@@ -10,7 +10,7 @@ use mesh_tests::servers::nats::RawNats;
 use serde_json::{Value, json};
 use tokio::task::coop::unconstrained;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 /// Stores the event `1`, and returns a subscriber that sees all later attempts.
 pub(crate) async fn start_observing(fixture: &Fixture, client: &Client) -> RawNats {

@@ -14,7 +14,7 @@ use mesh_tests::servers::Proxy;
 use mesh_tests::servers::nats::RawNats;
 use mesh_transport_nats::connect;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 /// Drops `future` after it has been polled `polls` times. Returns whether it completed.
 async fn cancel_after(mut polls: u32, future: impl Future) -> bool {

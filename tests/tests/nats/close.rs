@@ -7,7 +7,7 @@ use mesh_testkit::fixtures::message;
 use mesh_tests::servers::{Direction, Proxy};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 fn runtime() -> Runtime {
     Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()

@@ -10,7 +10,7 @@ use mesh_testkit::fixtures::{filter, subject};
 use mesh_tests::servers::Direction;
 use serde_json::{Value, json};
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 /// More than the 128 operations after which tokio forces a task to yield.
 const BACKLOG: u64 = 500;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt, stream};
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 const ACK_WAIT: Duration = Duration::from_secs(2);
 

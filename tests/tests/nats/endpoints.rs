@@ -7,7 +7,7 @@ use mesh_transport_nats::{Auth, Endpoint, Tls, Trust, connect};
 use nkeys::KeyPair;
 use serde_json::json;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 async fn assert_round_trip(endpoint: Endpoint) {
     let client = Client::new(endpoint, options()).await;

@@ -6,7 +6,7 @@ use mesh_core::topology::{StreamName, Topology};
 use mesh_testkit::fixtures::{self, consumer_spec, with_stream};
 use mesh_tests::harness::nats::forward_dead_letters;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 /// Creates the streams, with room for one message on each subject of `ADVISORIES`.
 async fn start() -> (Fixture, Client) {

@@ -12,7 +12,7 @@ use mesh_transport_nats::{NatsKv, connect};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 /// async-nats panicked on these before version 0.53.
 const FORMER_PANICS: [&str; 3] = [

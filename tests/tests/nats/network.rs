@@ -10,7 +10,7 @@ use mesh_transport_nats::connect;
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 async fn assert_calls_fail(client: &Client, kinds: &[ErrorKind]) {
     for result in with_timeout(join_all(client.all_calls(Duration::from_millis(200)))).await {

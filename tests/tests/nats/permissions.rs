@@ -7,7 +7,7 @@ use futures_util::{FutureExt, StreamExt, TryFutureExt, stream};
 use mesh_core::port::PublishOptions;
 use mesh_testkit::fixtures::{message, module, subject};
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 const CALLS: usize = 1000;
 const INBOX: &str = "_INBOX.mail.n1.>";

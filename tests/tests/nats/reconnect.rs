@@ -12,7 +12,7 @@ use mesh_tests::servers::{Certificate, Proxy};
 use mesh_transport_nats::CredentialProvider;
 use parking_lot::Mutex;
 
-use crate::fixture::*;
+use crate::nats::fixture::*;
 
 fn message_of_size(to: &str, bytes: usize) -> Message {
     Message::new(subject(to), vec![b'x'; bytes])

@@ -4,8 +4,8 @@ use mesh_core::message::Message;
 use mesh_testkit::fixtures::subject;
 use mesh_tests::servers::Direction;
 
-use crate::batches::{start_observing, store_in_order};
-use crate::fixture::*;
+use crate::nats::batches::{start_observing, store_in_order};
+use crate::nats::fixture::*;
 
 #[tokio::test]
 async fn stalled_link_carries_one_copy_of_single_and_batched_events() {

@@ -12,7 +12,7 @@ use mesh_tests::split::{Isolation, MeshFixture, Setup, TAP, layout};
 use serde_json::Value;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::fixture::with_timeout;
+use crate::nats::fixture::with_timeout;
 
 /// Returns an SDK broker for `user` that consumes the given events.
 async fn module(mesh: &MeshFixture, user: &str, consumes: &[&str]) -> Broker {

@@ -12,7 +12,7 @@ use mesh_manifest::{MeshFile, ModuleManifest};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 
-use crate::cases;
+use crate::protocol::cases;
 
 fn encode(decoded: &Decoded<'_>) -> Vec<u8> {
     match decoded {

@@ -9,7 +9,7 @@ use mesh_core::time::Timestamp;
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 
-use crate::cases;
+use crate::protocol::cases;
 
 fn decode(headers: &[(std::borrow::Cow<'static, str>, String)], body: Bytes) -> Event {
     let pairs = headers.iter().map(|(name, value)| (&**name, &**value));

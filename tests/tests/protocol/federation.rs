@@ -10,7 +10,7 @@ use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 use serde_json::value::RawValue;
 
-use crate::cases;
+use crate::protocol::cases;
 
 fn parse(bytes: &[u8]) -> Decoded<'_> {
     decode(bytes, DEFAULT_MAX_BYTES).unwrap()

@@ -4,7 +4,7 @@ use mesh_core::provision::{GrantRequest, GrantedCredential, Handover, WithdrawRe
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 
-use crate::cases;
+use crate::protocol::cases;
 
 proptest! {
     #![proptest_config(cases(500))]

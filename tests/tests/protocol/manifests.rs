@@ -7,7 +7,7 @@ use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 use toml::{Table, Value};
 
-use crate::cases;
+use crate::protocol::cases;
 
 fn strings(table: &Table, key: &str) -> Vec<String> {
     let items = table.get(key).and_then(Value::as_array);

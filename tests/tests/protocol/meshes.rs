@@ -14,7 +14,7 @@ use mesh_manifest::{AssignedModule, Mesh, Severity};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 
-use crate::cases;
+use crate::protocol::cases;
 
 fn principal_of(instance: &Instance) -> Principal {
     let node = instance.node.clone();

@@ -15,7 +15,7 @@ use mesh_core::name::RealmName;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::vectors::run_directory;
+use crate::protocol::vectors::run_directory;
 
 const MAX_BYTES: usize = 2048;
 

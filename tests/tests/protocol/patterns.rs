@@ -6,7 +6,7 @@ use mesh_core::subject::{Subject, normalise, overlaps};
 use mesh_testkit::strategies::*;
 use proptest::prelude::*;
 
-use crate::cases;
+use crate::protocol::cases;
 
 proptest! {
     #![proptest_config(cases(1_500))]

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use crate::cases;
+use crate::protocol::cases;
 
 const PG: &str = "name = 'pg'\nversion = '1'
     provides = [{ name = 'database', credential = ['n'] }, { name = 'queue', credential = ['n'] }]";

@@ -18,7 +18,7 @@ use mesh_tests::servers::rabbit::{self, RabbitServer};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::{AUDIT, MAIL, manifest};
+use crate::sdk::{AUDIT, MAIL, manifest};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {

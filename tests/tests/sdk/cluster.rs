@@ -27,8 +27,8 @@ use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep};
 
-use crate::backend::{through_proxies, write_credential};
-use crate::{AUDIT, MAIL, manifest};
+use crate::sdk::backend::{through_proxies, write_credential};
+use crate::sdk::{AUDIT, MAIL, manifest};
 
 const EVENTS: usize = 100_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -13,8 +13,8 @@ use mesh_tests::wait::{wait, wait_until};
 use serde_json::json;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::backend::{Backend, Kind, Server};
-use crate::{AUDIT, MAIL, child_process};
+use crate::sdk::backend::{Backend, Kind, Server};
+use crate::sdk::{AUDIT, MAIL, child_process};
 
 /// RabbitMQ users are shared by all virtual hosts, so the test that changes a password uses its own
 /// mesh node name, which gives it separate users.

@@ -13,8 +13,8 @@ use mesh_tests::wait::wait_until;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::backend::{Backend, Kind};
-use crate::{AUDIT, MAIL};
+use crate::sdk::backend::{Backend, Kind};
+use crate::sdk::{AUDIT, MAIL};
 
 on_backends!(corrected_event_runs_and_redelivered_one_does_not: nats => Nats, amqp => Amqp);
 async fn corrected_event_runs_and_redelivered_one_does_not(kind: Kind) {

@@ -17,7 +17,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-use crate::backend::{Backend, Kind};
+use crate::sdk::backend::{Backend, Kind};
 
 struct OpenTelemetry(TraceContextPropagator);
 

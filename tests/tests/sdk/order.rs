@@ -10,8 +10,8 @@ use mesh_tests::amqp::TIMEOUT;
 use mesh_tests::wait::wait;
 use tokio::sync::watch;
 
-use crate::backend::{Backend, Kind};
-use crate::{AUDIT, MAIL};
+use crate::sdk::backend::{Backend, Kind};
+use crate::sdk::{AUDIT, MAIL};
 
 const EVENTS: u32 = 240;
 

@@ -18,7 +18,7 @@ use mesh_testkit::fixtures::{module_name, node};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::backend::{Backend, Kind};
+use crate::sdk::backend::{Backend, Kind};
 
 const MODULES: [&str; 3] = [
     "name = 'ledger'\nversion = '1'

@@ -10,8 +10,8 @@ use mesh_tests::servers::Proxy;
 use mesh_tests::wait::{wait, wait_until};
 use tokio::sync::mpsc;
 
-use crate::backend::{Backend, Kind, through_proxies};
-use crate::{AUDIT, MAIL, manifest};
+use crate::sdk::backend::{Backend, Kind, through_proxies};
+use crate::sdk::{AUDIT, MAIL, manifest};
 
 const DELAY: Duration = Duration::from_secs(3);
 

@@ -23,8 +23,8 @@ use mesh_transport_util::SystemClock;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::backend::{Backend, Kind, Server};
-use crate::{AUDIT, MAIL, manifest};
+use crate::sdk::backend::{Backend, Kind, Server};
+use crate::sdk::{AUDIT, MAIL, manifest};
 
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const TRACESTATE: &str = "rojo=00f067aa0ba902b7,congo=t61rcWkgMzE";

@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::module::{ACK_WAIT, Config, Job, KEYS, Module, Options, Record, Work};
-use crate::backend::{Backend, Kind, Server, through_proxies};
-use crate::{AUDIT, MAIL};
+use crate::sdk::backend::{Backend, Kind, Server, through_proxies};
+use crate::sdk::{AUDIT, MAIL};
 
 /// How a test differs from the defaults.
 #[derive(Default)]

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::fixture::{Fixture, Setup};
 use super::module::{KEYS, Options, Work};
 use super::{QUICK_RETRIES, slowed_by};
-use crate::backend::{Kind, Server};
+use crate::sdk::backend::{Kind, Server};
 
 /// Starts a module whose retries outlast the test.
 async fn with_slow_retries(kind: Kind, delivery: &str) -> Fixture {

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use self::fixture::{Fixture, Setup};
 use self::module::{Job, Options, Record, Work};
-use crate::backend::{Kind, Server};
+use crate::sdk::backend::{Kind, Server};
 
 const QUICK_RETRIES: &str = "max_attempts = 3\ninitial_delay = '10ms'";
 

@@ -18,7 +18,7 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{child_process, manifest};
+use crate::sdk::{child_process, manifest};
 
 /// The environment variable that holds the child process's [`Config`] as JSON.
 const CONFIG: &str = "MESH_TEST_MODULE";

@@ -6,7 +6,6 @@
 //! `MESH_PERMISSION_CHECKS` overrides the number of checks per layout, and `MESH_PERMISSION_SEED`
 //! the seed.
 #![expect(unreachable_pub, reason = "a test")]
-#![allow(clippy::unwrap_used, clippy::panic, reason = "test helpers")]
 #![allow(clippy::print_stdout, reason = "the tests report how many checks they ran")]
 
 mod account_routing;

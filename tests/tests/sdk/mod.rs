@@ -1,11 +1,5 @@
 //! Tests the SDK on the in-memory broker, NATS and RabbitMQ, with permissions derived from the
 //! manifests.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a failing helper fails the test"
-)]
 
 /// Defines a module of tests that call `$test` with each of the listed backends.
 macro_rules! on_backends {
@@ -13,7 +7,7 @@ macro_rules! on_backends {
         mod $test {
             $(#[tokio::test]
             async fn $name() {
-                super::$test($crate::backend::Kind::$kind).await;
+                super::$test($crate::sdk::backend::Kind::$kind).await;
             })+
         }
     };
@@ -56,9 +50,9 @@ fn manifest(text: &str) -> ModuleManifest {
     ModuleManifest::parse("module.toml", text).unwrap()
 }
 
-/// Returns a command that runs one test of this binary in a new process.
+/// Returns a command that runs one test of this suite in a new process.
 fn child_process(test: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", test, "--nocapture"]);
+    command.args(["--exact", &format!("sdk::{test}"), "--nocapture"]);
     command
 }

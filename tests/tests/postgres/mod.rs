@@ -1,6 +1,5 @@
 //! `mesh-postgres` on a real PostgreSQL and the in-memory broker. The tests of the SDK, of the guides
 //! and of the cutover use it with real brokers.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a failing helper fails the test")]
 
 mod inbox;
 mod outbox;

@@ -1,5 +1,4 @@
 //! Wire vectors, property tests and regression tests for the formats in `mesh-core`.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 mod corruption;
 mod credentials;

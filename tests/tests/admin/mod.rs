@@ -1,5 +1,4 @@
 //! `mesh-admin` and `mesh-server` on real servers: composed configurations, genesis, status and the supervisor.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "test helpers")]
 
 mod composed;
 mod drift;

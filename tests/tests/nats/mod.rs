@@ -1,10 +1,4 @@
 //! The NATS adapter against real servers.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "a failing helper fails the test"
-)]
 #![allow(clippy::future_not_send, reason = "polling closures stay on the test's task")]
 
 mod batches;

@@ -1,12 +1,6 @@
 //! Federation between realms on real brokers.
 //!
 //! A case is a function of a [`fixture::Backend`], and [`test_on!`] generates one test per backend.
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "test helpers fail the test"
-)]
 
 /// Generates a module of tests for each case.
 ///
@@ -34,8 +28,8 @@ macro_rules! test_on {
             $(#[tokio::test]
             async fn $test() {
                 mesh_tests::schedule::declare(mesh_tests::schedule::Weight::$weight);
-                let case = super::$case(crate::fixture::Backend::$backend);
-                tokio::time::timeout(crate::fixture::CASE_TIMEOUT, case).await.expect("timed out");
+                let case = super::$case(crate::federation::fixture::Backend::$backend);
+                tokio::time::timeout(crate::federation::fixture::CASE_TIMEOUT, case).await.expect("timed out");
             })+
         }
     };

@@ -1,5 +1,4 @@
 //! The AMQP adapter on RabbitMQ: composed accounts, network faults and broker failures.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "a failing helper fails the test")]
 #![allow(clippy::future_not_send, reason = "test futures stay on their task")]
 
 mod accounts;
