@@ -372,6 +372,17 @@ async fn python_guide_and_tests_pass() {
     interrupt_twice(Sdk::Python).await;
 }
 
+/// `cargo xtask lint` checks the clients' source. This checks the types that their users see.
+#[test]
+#[ignore = "full tier"]
+fn full_tier_guides_pass_the_type_checkers() {
+    run(npm("run check -- --noEmit").current_dir(&*TYPESCRIPT));
+    let dir = tempfile::tempdir().unwrap();
+    let files = write_files(Sdk::Python.guide(), dir.path());
+    let mut mypy = Command::new(PYTHON.join("venv/bin/python"));
+    run(mypy.args(["-m", "mypy", "--strict"]).args(files).current_dir(&dir));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_typescript_conforms_on_both_brokers() {
