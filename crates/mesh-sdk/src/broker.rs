@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use mesh_core::event::{DeliverySettings, EventPattern, PatternError, RetryPolicy};
 use mesh_core::identity::Principal;
-use mesh_core::name::{EventName, ModuleName};
+use mesh_core::name::ModuleName;
 use mesh_core::port::{self, Connection, ErrorKind, Operation, TransportError};
 use mesh_core::store::DedupStore;
 use mesh_core::subject::Filter;

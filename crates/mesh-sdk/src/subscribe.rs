@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt as _;
 use mesh_core::event::EventPattern;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::Operation;
@@ -130,8 +129,10 @@ impl<S: Has<Events>> Broker<S> {
         };
         // This timeout also covers waiting for a concurrent call that is starting the consumer.
         let timeout = Consumer::open_timeout(&self.0.connection);
-        with_timeout(&**self.0.connection.clock(), timeout, Operation::Subscribe, start.map(Ok))
-            .await?
+        with_timeout(&**self.0.connection.clock(), timeout, Operation::Subscribe, async {
+            Ok(start.await)
+        })
+        .await?
     }
 
     async fn start_consumer(&self) -> Result<Consumer, SubscribeError> {

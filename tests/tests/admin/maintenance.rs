@@ -10,7 +10,7 @@ use mesh_core::dead_letter::{DeadLetter, FailureRecord};
 use mesh_core::message::Message;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{
-    Administration, AppendOptions, Connection, ConsumeOptions, ErrorKind, Position, Reason,
+    AppendOptions, Connection, ConsumeOptions, ErrorKind, LogAdministration, Position, Reason,
     StoredMessage,
 };
 use mesh_core::topology::StreamName::{Advisories, Events, EventsDead};
@@ -66,8 +66,8 @@ impl Bus {
         bus
     }
 
-    fn admin(&self) -> &dyn Administration {
-        &**self.controller.administration().unwrap()
+    fn admin(&self) -> &dyn LogAdministration {
+        &**self.controller.require_log().unwrap()
     }
 
     fn floors(&self) -> FloorFile {
@@ -712,14 +712,14 @@ async fn nats_carries_more_than_the_stream_holds_beside_an_offline_consumer() {
         }
     };
     let paused = consumer(Events, "n1_log");
-    bus.controller.administration().unwrap().set_paused(&paused, true).await.unwrap();
+    bus.controller.require_log().unwrap().set_paused(&paused, true).await.unwrap();
     let closed = message(CLOSED, "kept");
     shop.streams().unwrap().append(closed, AppendOptions::default()).await.unwrap();
     tokio::select! {
         () = task.run() => panic!("maintenance stopped"),
         _ = async { tokio::join!(publisher, bus.receive(count)) } => {}
     }
-    let kept = bus.controller.administration().unwrap().read(Events, Position::Sequence(1)).await;
+    let kept = bus.controller.require_log().unwrap().read(Events, Position::Sequence(1)).await;
     assert_eq!(kept.unwrap().unwrap().message.subject().as_str(), CLOSED);
     assert_eq!(bus.info("EVENTS/n1_log").await["num_pending"], 1);
 }
@@ -748,7 +748,7 @@ async fn records_and_floors_survive_an_update_between_restarts() {
     apply(&bus, 16 << 20).await;
     let bus = restart(bus).await;
 
-    let admin = bus.controller.administration().unwrap();
+    let admin = bus.controller.require_log().unwrap();
     admin.retire(&mail_consumer()).await.unwrap();
     apply(&bus, 16 << 20).await;
     assert_eq!(bus.receive(1).await, ["kept"]);

@@ -69,7 +69,7 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
         .then_some(())
     })
     .await;
-    bus.controller.administration().unwrap().set_paused(&mail_consumer(), true).await.unwrap();
+    bus.controller.require_log().unwrap().set_paused(&mail_consumer(), true).await.unwrap();
     bus.reconfigure("EVENTS/n1_mail", json!({ "max_ack_pending": 7 }), false).await;
     assert_eq!(bus.genesis(Mode::Reconcile).await.drift.len(), 1);
     let status = inspect(&bus, None).await;
@@ -81,7 +81,7 @@ async fn backlog_is_an_alarm_without_a_subscriber_or_while_paused() {
 async fn fence_refuses_events_and_is_drift_only_outside_a_cutover() {
     let bus = TestBus::provisioned().await;
     let topology = topology();
-    let admin = &**bus.controller.administration().unwrap();
+    let admin = &**bus.controller.require_log().unwrap();
     let shop = bus.connect("shop.n1").await;
     for fenced in [true, true, false] {
         set_events_fenced(admin, &topology, fenced).await.unwrap();

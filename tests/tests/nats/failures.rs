@@ -15,13 +15,13 @@ async fn start() -> (Fixture, Client) {
     let topology = with_stream(Topology::new(), StreamName::Advisories, |advisories| {
         advisories.max_messages_per_subject = Some(1);
     });
-    controller.administration().unwrap().assert(&topology).await.unwrap();
+    controller.require_log().unwrap().assert(&topology).await.unwrap();
     (fixture, controller)
 }
 
 /// Waits for a message in `ADVISORIES`.
 async fn record(controller: &Client, sequence: u64) -> FailureRecord {
-    let administration = controller.administration().unwrap();
+    let administration = controller.require_log().unwrap();
     let read = || administration.read(StreamName::Advisories, Position::Sequence(sequence));
     wait_until(async || read().await.unwrap().is_some()).await;
     FailureRecord::parse(&read().await.unwrap().unwrap().message).unwrap()
@@ -46,7 +46,7 @@ async fn refused_record_can_be_repeated_and_replaces_the_advisory() {
     assert_eq!(second.record_failure(&reason).await.unwrap_err().kind(), ErrorKind::Full);
     assert_eq!(fixture.backlog(&client).await, 2);
 
-    controller.administration().unwrap().delete(StreamName::Advisories, 1).await.unwrap();
+    controller.require_log().unwrap().delete(StreamName::Advisories, 1).await.unwrap();
     second.record_failure(&reason).await.unwrap();
     second.terminate(reason.clone()).await.unwrap();
     let consumer = consumer().consumer;
@@ -70,7 +70,7 @@ async fn event_with_an_invalid_subject_is_terminated_and_dead_lettered() {
     assert!(matches!(next_error(&mut events).await, ReceiveError::Lagged { lost: 1 }));
     assert_eq!(fixture.backlog(&client).await, 0);
 
-    let administration = controller.administration().unwrap();
+    let administration = controller.require_log().unwrap();
     let read = || administration.read(StreamName::EventsDead, Position::Sequence(1));
     wait_until(async || read().await.unwrap().is_some()).await;
     let stored = read().await.unwrap().unwrap().message;
@@ -84,7 +84,7 @@ async fn longest_reasons_and_names_fit_into_the_stream() {
     let longest = fixtures::consumer(StreamName::Events, &format!("{0}_{0}", "x".repeat(63)));
     let spec = consumer_spec(longest.clone(), &[EVENT], NEVER);
     let topology = Topology::new().with_consumer(spec);
-    controller.administration().unwrap().assert(&topology).await.unwrap();
+    controller.require_log().unwrap().assert(&topology).await.unwrap();
     let client = fixture.connect("mail").await;
     let consuming = client.streams().unwrap().consume(longest, ConsumeOptions::default());
     let mut events = consuming.await.unwrap();

@@ -9,7 +9,7 @@ use mesh_admin::dead_letters::{self, Selection};
 use mesh_admin::genesis::FloorFile;
 use mesh_admin::maintenance::Maintenance;
 use mesh_core::credential::Credential;
-use mesh_core::port::{Administration, Connection, ErrorKind, ReplicaGroup};
+use mesh_core::port::{Connection, ErrorKind, LogAdministration, ReplicaGroup};
 use mesh_core::tool::ToolFailure;
 use mesh_core::topology::{StreamName, Topology};
 use mesh_manifest::Mesh;
@@ -88,12 +88,12 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let path = write_credential(&dir, "genesis", &cluster.credential("controller").unwrap());
         let controller = mesh_sdk::connect(path).await.unwrap();
-        controller.administration().unwrap().assert(&topology).await.unwrap();
+        controller.require_log().unwrap().assert(&topology).await.unwrap();
         Self { cluster, routes, mesh, topology, controller, dir }
     }
 
-    fn admin(&self) -> &dyn Administration {
-        &**self.controller.administration().unwrap()
+    fn admin(&self) -> &dyn LogAdministration {
+        &**self.controller.require_log().unwrap()
     }
 
     fn member(&self, index: usize) -> &NatsServer {

@@ -45,7 +45,7 @@ use mesh_core::time::Timestamp;
 
 use crate::observation::Observation;
 use crate::survey::Survey;
-use crate::{Cutover, CutoverError, Phase, Record, Result, Round, Step, User, all};
+use crate::{Cutover, CutoverError, Phase, Record, RequestKind, Result, Round, User, all};
 
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 /// How many users are closed at a time. If all reconnected at once, that would delay their events.
@@ -248,7 +248,7 @@ impl Cutover {
         }
         if !names.is_empty() {
             match self
-                .request(Step::Disconnect, self.ports.accounts.disconnect(&user.principal))
+                .request(RequestKind::Disconnect, self.ports.accounts.disconnect(&user.principal))
                 .await
             {
                 // Even a healthy broker is slow to close a frozen client. The command can still end
@@ -271,8 +271,11 @@ impl Cutover {
     }
 
     pub(crate) async fn restrict(&self, user: &User, restrictions: Restrictions) -> Result<()> {
-        self.request(Step::Accounts, self.ports.accounts.restrict(&user.principal, restrictions))
-            .await
+        self.request(
+            RequestKind::Accounts,
+            self.ports.accounts.restrict(&user.principal, restrictions),
+        )
+        .await
     }
 }
 

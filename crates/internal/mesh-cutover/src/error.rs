@@ -9,7 +9,7 @@ use crate::{Command, Finding, Phase, StorageError};
 /// A kind of request that a command makes. It is displayed as the subject of a sentence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Step {
+pub enum RequestKind {
     /// A request to the source broker.
     Source,
     /// A request to the source's management API.
@@ -26,7 +26,7 @@ pub enum Step {
     Controller,
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for RequestKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Source => "a request to the source broker",
@@ -61,7 +61,7 @@ pub enum CutoverError {
     #[error("{step} failed (the command can be repeated)")]
     Broker {
         /// The operation that failed.
-        step: Step,
+        step: RequestKind,
         /// The cause.
         source: TransportError,
     },
@@ -97,7 +97,7 @@ pub(crate) fn blocked(code: &'static str, message: impl Into<String>) -> Cutover
     CutoverError::Blocked(vec![Finding::new(code, message)])
 }
 
-pub(crate) fn broker(step: Step) -> impl Fn(TransportError) -> CutoverError {
+pub(crate) fn broker(step: RequestKind) -> impl Fn(TransportError) -> CutoverError {
     move |source| CutoverError::Broker { step, source }
 }
 

@@ -6,7 +6,9 @@ use async_trait::async_trait;
 use mesh_core::identity::Principal;
 use mesh_core::name::NodeName;
 
-use crate::{Cutover, Finding, Phase, Record, Status, Step, StorageError, Waiting, WaitingKind};
+use crate::{
+    Cutover, Finding, Phase, Record, RequestKind, Status, StorageError, Waiting, WaitingKind,
+};
 
 /// The controller of a mesh whose hosts receive their credentials in declarations.
 #[async_trait]
@@ -47,7 +49,7 @@ impl Cutover {
         &self,
         request: impl Future<Output = Result<T, StorageError>> + Send,
     ) -> Result<T, StorageError> {
-        self.limit(Step::Controller, request).await?
+        self.limit(RequestKind::Controller, request).await?
     }
 }
 

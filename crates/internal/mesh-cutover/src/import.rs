@@ -11,7 +11,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::ConsumerRef;
 
-use crate::{Cutover, CutoverError, Result, Step, User, blocked, broker};
+use crate::{Cutover, CutoverError, RequestKind, Result, User, blocked, broker};
 
 /// Prevents `DeadLetter::to_message` from dropping the body of an oversized event.
 const NO_LIMITS: Limits = Limits { max_payload: usize::MAX, max_header_bytes: usize::MAX };
@@ -78,7 +78,7 @@ impl Cutover {
             };
             if let Some(letter) = letter
                 && let stored =
-                    self.limit(Step::Target, store(target, &letter, &entry.message)).await?
+                    self.limit(RequestKind::Target, store(target, &letter, &entry.message)).await?
                 && stored.map_err(|error| import_error(error.into()))?
             {
                 self.scan(cursor.remove()).await?;
@@ -96,7 +96,7 @@ impl Cutover {
         &self,
         operation: impl Future<Output = Result<T, ScanError>> + Send,
     ) -> Result<Option<T>> {
-        match self.limit(Step::Source, operation).await? {
+        match self.limit(RequestKind::Source, operation).await? {
             Err(ScanError::Missing) => Ok(None),
             result => result.map(Some).map_err(import_error),
         }
@@ -145,5 +145,5 @@ fn import_error(error: ScanError) -> CutoverError {
         other => TransportError::new(ErrorKind::Broker, Operation::Consume)
             .with_detail(other.to_string()),
     };
-    broker(Step::Import)(cause)
+    broker(RequestKind::Import)(cause)
 }

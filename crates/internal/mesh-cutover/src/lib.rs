@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-pub use error::{CutoverError, Step};
+pub use error::{CutoverError, RequestKind};
 use error::{blocked, broker, storage};
 #[cfg(feature = "files")]
 pub use files::{FileCredentials, FileJournal};
@@ -318,15 +318,15 @@ impl Cutover {
     }
 
     fn source(&self) -> Result<&Connection> {
-        self.ports.source.as_ref().map_err(|error| broker(Step::Source)(error.clone()))
+        self.ports.source.as_ref().map_err(|error| broker(RequestKind::Source)(error.clone()))
     }
 
     fn target(&self) -> Result<&Connection> {
-        self.ports.target.as_ref().map_err(|error| broker(Step::Target)(error.clone()))
+        self.ports.target.as_ref().map_err(|error| broker(RequestKind::Target)(error.clone()))
     }
 
     fn target_admin(&self) -> Result<&dyn LogAdministration> {
-        Ok(&**self.target()?.require_log().map_err(broker(Step::Target))?)
+        Ok(&**self.target()?.require_log().map_err(broker(RequestKind::Target))?)
     }
 
     fn report(&self, step: &'static str, user: Option<&User>, message: impl Into<String>) {

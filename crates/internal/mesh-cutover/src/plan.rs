@@ -11,7 +11,7 @@ use mesh_manifest::{BrokerKind, Sdk, SyncInterval};
 
 use crate::observation::Observation;
 use crate::{
-    Cutover, Finding, Phase, Plan, Record, Result, Step, UserState, WaitingKind, all, broker,
+    Cutover, Finding, Phase, Plan, Record, RequestKind, Result, UserState, WaitingKind, all, broker,
 };
 
 /// The prefixes of the mesh's queues for tools, replies, locks and at-most-once subscriptions.
@@ -70,7 +70,7 @@ impl Cutover {
         }
         let consumers: Vec<_> = self.consumers().collect();
         let queues = consumers.iter().map(|(_, consumer)| self.ports.accounts.queue(consumer));
-        let queues = all(queues.map(|queue| self.request(Step::Accounts, queue))).await?;
+        let queues = all(queues.map(|queue| self.request(RequestKind::Accounts, queue))).await?;
         for ((user, consumer), queue) in consumers.into_iter().zip(queues) {
             match queue.zip(topology.consumer(consumer)) {
                 Some((queue, spec)) => self.assess_queue(&user.name, &queue, spec, &mut found),
@@ -229,7 +229,8 @@ impl Cutover {
 
     async fn assess_source(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
         let Assessment { blockers, warnings, .. } = found;
-        let inventory = self.request(Step::Accounts, self.ports.accounts.inventory()).await?;
+        let inventory =
+            self.request(RequestKind::Accounts, self.ports.accounts.inventory()).await?;
         if inventory.lacks_statistics {
             let text = "its statistics are off, so the connected processes cannot be counted; set \
                 `management_agent.disable_metrics_collector` and `management.disable_stats` to \
@@ -268,8 +269,8 @@ impl Cutover {
                 blockers.add("foreign-binding", name, text);
             }
         }
-        let admin = self.source()?.administration().map_err(broker(Step::Source))?;
-        let dead = self.request(Step::Source, admin.inspect(StreamName::EventsDead)).await?;
+        let admin = self.source()?.administration().map_err(broker(RequestKind::Source))?;
+        let dead = self.request(RequestKind::Source, admin.inspect(StreamName::EventsDead)).await?;
         if let Some(count @ 1..) = dead.map(|dead| dead.messages) {
             let text = format!(
                 "has dead letters ({count}), which cannot be replayed from `arm` until `finish`"
@@ -284,7 +285,8 @@ impl Cutover {
 
     async fn assess_target(&self, topology: &Topology, found: &mut Assessment) -> Result<()> {
         let genesis = Genesis::new(topology).with_fence(true);
-        let report = self.limit(Step::Target, genesis.run(self.target()?, Mode::DryRun)).await?;
+        let report =
+            self.limit(RequestKind::Target, genesis.run(self.target()?, Mode::DryRun)).await?;
         let drift = report.drift.iter().map(|drift| {
             format!("{} of {} differs from the mesh files", drift.field, drift.object)
         });

@@ -6,7 +6,7 @@ use mesh_core::cutover::{Answer, QueueAccess, Request, takes_part};
 use mesh_core::message::Message;
 use mesh_core::port::{ConsumerState, ErrorKind, PublishOptions, timeout};
 
-use crate::{Cutover, Result, Step, User, broker};
+use crate::{Cutover, RequestKind, Result, User, broker};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ANSWERS: usize = 4096;
@@ -82,18 +82,18 @@ impl Cutover {
         }
         let connection = self.ports.requests.as_ref();
         let transport =
-            connection.map_err(|error| broker(Step::Target)(error.clone()))?.transport();
+            connection.map_err(|error| broker(RequestKind::Target)(error.clone()))?.transport();
         let subject = Answer::subject(&user.principal);
         let started = self.ports.clock.monotonic();
         let subscribe = transport.subscribe(subject.clone().into(), Default::default());
-        let mut messages = self.request(Step::Target, subscribe).await?;
+        let mut messages = self.request(RequestKind::Target, subscribe).await?;
         // Serializing a number and a name cannot fail.
         let payload = serde_json::to_vec(&request).unwrap_or_default();
         let options = PublishOptions { require_receiver: true, ..PublishOptions::default() };
         let message = Message::new(Request::subject(&user.principal), payload);
-        match self.limit(Step::Target, transport.publish(message, options)).await? {
+        match self.limit(RequestKind::Target, transport.publish(message, options)).await? {
             Err(error) if error.kind() == ErrorKind::NoResponders => return Ok(Answers::default()),
-            result => result.map_err(broker(Step::Target))?,
+            result => result.map_err(broker(RequestKind::Target))?,
         }
 
         let mut answers = Answers { has_listener: true, list: Vec::new() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mesh_core::port::{Activity, BrokerAccounts, Clock, ErrorKind, Remains};
 
-use crate::{Result, Retirement, STATISTICS_LAG, Step, broker};
+use crate::{RequestKind, Result, Retirement, STATISTICS_LAG, broker};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The longest time between two readings that is not a gap.
@@ -65,7 +65,7 @@ pub async fn retire(
         let is_quiet = match result {
             Ok(activity) => watch.observe(activity, now),
             Err(error) if error.kind() == ErrorKind::Denied => {
-                return Err(broker(Step::Accounts)(error));
+                return Err(broker(RequestKind::Accounts)(error));
             }
             Err(error) => {
                 watch.previous = None;
@@ -91,7 +91,7 @@ pub async fn retire(
     }
 
     let Remains { mut messages, links } =
-        accounts.remains().await.map_err(broker(Step::Accounts))?;
+        accounts.remains().await.map_err(broker(RequestKind::Accounts))?;
     messages.retain(|queue, count| *count != Some(0) && !disposable.contains(queue));
     if !had_clients && messages.is_empty() && links.is_empty() {
         return Ok(Retirement::Proven);

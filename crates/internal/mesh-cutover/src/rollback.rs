@@ -34,7 +34,8 @@ use crate::advice::UNORDERED;
 use crate::observation::{Observation, STOP};
 use crate::survey::Survey;
 use crate::{
-    Command, Cutover, Phase, Record, Result, Round, Status, Step, all, blocked, broker, storage,
+    Command, Cutover, Phase, Record, RequestKind, Result, Round, Status, all, blocked, broker,
+    storage,
 };
 
 /// How long one round waits for the target to count its last events, and how often it checks.
@@ -136,7 +137,7 @@ impl Cutover {
 
     /// Refuses a rollback that would interrupt the service.
     async fn check_rollback(&self, record: &Record, survey: &Survey<'_>) -> Result<()> {
-        if self.request(Step::Accounts, self.ports.accounts.has_resource_alarm()).await? {
+        if self.request(RequestKind::Accounts, self.ports.accounts.has_resource_alarm()).await? {
             let message = "the source blocks publishers because of a memory or disk alarm";
             return Err(blocked("source-alarm", message));
         }
@@ -341,7 +342,7 @@ impl Cutover {
         let error = TransportError::new(ErrorKind::TimedOut, Operation::Inspect).with_detail(
             "ordered modules wait until it has counted its last events, or for `--unordered`",
         );
-        Err(broker(Step::Target)(error))
+        Err(broker(RequestKind::Target)(error))
     }
 
     /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a
@@ -361,12 +362,14 @@ impl Cutover {
             return Ok(false);
         }
         let admin = self.target_admin()?;
-        let floors = self.request(Step::Target, admin.ack_floors(StreamName::Events)).await?;
+        let floors =
+            self.request(RequestKind::Target, admin.ack_floors(StreamName::Events)).await?;
         let floors = floors.iter().filter(
             |floor| matches!(&floor.consumer, Resource::Consumer(it) if consumers.contains(&it)),
         );
         let events =
-            all(floors.map(|floor| self.request(Step::Target, oldest_unsettled(admin, floor))));
+            all(floors
+                .map(|floor| self.request(RequestKind::Target, oldest_unsettled(admin, floor))));
         Ok(events.await?.iter().any(Option::is_some))
     }
 

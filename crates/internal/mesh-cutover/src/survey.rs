@@ -8,8 +8,8 @@ use mesh_core::topology::{ConsumerRef, StreamName};
 use crate::observation::Observation;
 use crate::status::{add_outages, summarise};
 use crate::{
-    Command, Cutover, CutoverError, Finding, Phase, Record, Result, Status, Step, User, UserState,
-    Waiting, WaitingKind, advice, all, blocked, broker,
+    Command, Cutover, CutoverError, Finding, Phase, Record, RequestKind, Result, Status, User,
+    UserState, Waiting, WaitingKind, advice, all, blocked, broker,
 };
 
 /// The observations of all users, and the status that follows from them.
@@ -134,7 +134,7 @@ impl Cutover {
     /// Reads the users on the source, and returns the names of its stopped nodes.
     async fn read_accounts(&self, users: &mut [Observation<'_>]) -> Result<Vec<String>> {
         let accounts = &self.ports.accounts;
-        let processes = &self.request(Step::Accounts, accounts.processes()).await?;
+        let processes = &self.request(RequestKind::Accounts, accounts.processes()).await?;
         let reads = all(users.iter_mut().map(|seen| async move {
             seen.processes = processes.get(&seen.user.principal).copied().unwrap_or_default();
             seen.restrictions = self.restrictions(seen.user).await?;
@@ -142,14 +142,14 @@ impl Cutover {
             Ok(())
         }));
         reads.await?;
-        let nodes = self.request(Step::Accounts, accounts.stopped_nodes()).await?;
+        let nodes = self.request(RequestKind::Accounts, accounts.stopped_nodes()).await?;
         Ok(nodes.iter().map(|node| node.escape_debug().to_string()).collect())
     }
 
     /// Finds the processes that are connected to the target.
     async fn read_processes(&self, record: &Record, users: &mut [Observation<'_>]) -> Result<()> {
         // A process does not answer if it is frozen, or has only its target credential.
-        let list_clients = || self.request(Step::Clients, self.ports.clients.clients());
+        let list_clients = || self.request(RequestKind::Clients, self.ports.clients.clients());
         let clients = match record.phase {
             Phase::Finishing | Phase::Finished => list_clients().await.unwrap_or_default(),
             _ if !record.restart_only.is_empty() => list_clients().await?,
@@ -172,9 +172,9 @@ impl Cutover {
     }
 
     async fn check_control_queues(&self, status: &mut Status) -> Result<()> {
-        let admin = self.source()?.administration().map_err(broker(Step::Source))?;
+        let admin = self.source()?.administration().map_err(broker(RequestKind::Source))?;
         for stream in [StreamName::Control, StreamName::Builds] {
-            let state = self.request(Step::Source, admin.inspect(stream)).await?;
+            let state = self.request(RequestKind::Source, admin.inspect(stream)).await?;
             status
                 .waiting_for
                 .extend(state.and_then(|state| advice::unread(stream, state.messages, "source")));
@@ -185,8 +185,8 @@ impl Cutover {
     /// Returns a warning if the broker that carries no events has dead letters.
     async fn dead_letters_on_idle_broker(&self, phase: Phase) -> Option<Finding> {
         let (connection, step) = match phase {
-            Phase::Switched => (self.source(), Step::Source),
-            Phase::Idle => (self.target(), Step::Target),
+            Phase::Switched => (self.source(), RequestKind::Source),
+            Phase::Idle => (self.target(), RequestKind::Target),
             _ => return None,
         };
         let admin = connection.ok()?.administration().ok()?;
@@ -202,7 +202,8 @@ impl Cutover {
     ) -> Result<()> {
         let admin = self.target_admin()?;
         if record.phase == Phase::RollingBack {
-            let state = self.request(Step::Target, admin.inspect(StreamName::Control)).await?;
+            let state =
+                self.request(RequestKind::Target, admin.inspect(StreamName::Control)).await?;
             status.waiting_for.extend(
                 state.and_then(|state| {
                     advice::unread(StreamName::Control, state.messages, "target")
@@ -220,7 +221,7 @@ impl Cutover {
         if unread > 0
             && record.phase == Phase::Switching
             && let Some(events) =
-                self.request(Step::Target, admin.inspect(StreamName::Events)).await?
+                self.request(RequestKind::Target, admin.inspect(StreamName::Events)).await?
         {
             let limits = self.mesh.bus().events;
             let expiry = Timestamp::from_millis(record.switched_at).saturating_add(limits.max_age);
@@ -234,11 +235,11 @@ impl Cutover {
     }
 
     pub(crate) async fn restrictions(&self, user: &User) -> Result<Option<Restrictions>> {
-        self.request(Step::Accounts, self.ports.accounts.restrictions(&user.principal)).await
+        self.request(RequestKind::Accounts, self.ports.accounts.restrictions(&user.principal)).await
     }
 
     pub(crate) async fn connections(&self, user: &User) -> Result<Vec<String>> {
-        self.request(Step::Accounts, self.ports.accounts.connections(&user.principal)).await
+        self.request(RequestKind::Accounts, self.ports.accounts.connections(&user.principal)).await
     }
 
     /// Returns the state of a queue. A queue that does not exist is empty, and one that does not
@@ -248,17 +249,17 @@ impl Cutover {
         consumer: &ConsumerRef,
         stopped_nodes: &[String],
     ) -> Result<ConsumerState> {
-        let admin = self.source()?.administration().map_err(broker(Step::Source))?;
+        let admin = self.source()?.administration().map_err(broker(RequestKind::Source))?;
         let unavailable = || {
             let mut detail = format!("queue {} does not answer", consumer.amqp_queues().concat());
             if !stopped_nodes.is_empty() {
                 detail += &format!(" while {} is down", stopped_nodes.join(", "));
             }
             let error = TransportError::new(ErrorKind::Unavailable, Operation::Inspect);
-            broker(Step::Source)(error.with_detail(detail))
+            broker(RequestKind::Source)(error.with_detail(detail))
         };
         let started = self.ports.clock.monotonic();
-        match self.limit(Step::Source, admin.inspect_consumer(consumer)).await? {
+        match self.limit(RequestKind::Source, admin.inspect_consumer(consumer)).await? {
             Ok(Some(state)) => {
                 // Confirming that an unused queue is empty takes more than the usual round trips.
                 if state.has_subscriber == Some(true) {
@@ -271,10 +272,11 @@ impl Cutover {
             Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut) => {
                 return Err(unavailable());
             }
-            Err(error) => return Err(broker(Step::Source)(error)),
+            Err(error) => return Err(broker(RequestKind::Source)(error)),
         }
         // AMQP also reports a queue as missing while its node is down.
-        if self.request(Step::Accounts, self.ports.accounts.queue(consumer)).await?.is_some() {
+        if self.request(RequestKind::Accounts, self.ports.accounts.queue(consumer)).await?.is_some()
+        {
             return Err(unavailable());
         }
         Ok(ConsumerState {
@@ -291,6 +293,6 @@ impl Cutover {
         &self,
         consumer: &ConsumerRef,
     ) -> Result<Option<ConsumerState>> {
-        self.request(Step::Target, self.target_admin()?.inspect_consumer(consumer)).await
+        self.request(RequestKind::Target, self.target_admin()?.inspect_consumer(consumer)).await
     }
 }

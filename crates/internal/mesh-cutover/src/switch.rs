@@ -16,7 +16,7 @@ use mesh_core::topology::Topology;
 
 use crate::survey::Survey;
 use crate::{
-    Command, Cutover, CutoverError, Phase, Record, Result, Status, Step, User, UserState,
+    Command, Cutover, CutoverError, Phase, Record, RequestKind, Result, Status, User, UserState,
     WaitingKind, blocked, broker, storage,
 };
 
@@ -106,8 +106,8 @@ impl Cutover {
         topology: &Topology,
     ) -> Result<()> {
         let genesis = Genesis::new(topology).with_fence(true);
-        let report = self.limit(Step::Target, genesis.run(target, Mode::Create)).await?;
-        report.error.map_or(Ok(()), |error| Err(broker(Step::Target)(error.source)))
+        let report = self.limit(RequestKind::Target, genesis.run(target, Mode::Create)).await?;
+        report.error.map_or(Ok(()), |error| Err(broker(RequestKind::Target)(error.source)))
     }
 
     /// Waits until every user is armed, moves the traffic, proves that the source is drained, and

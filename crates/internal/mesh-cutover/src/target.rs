@@ -19,7 +19,7 @@ use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
 use crate::survey::Survey;
-use crate::{Cutover, Record, Result, Step, User, Waiting, WaitingKind, all, broker};
+use crate::{Cutover, Record, RequestKind, Result, User, Waiting, WaitingKind, all, broker};
 
 /// How long EVENTS stays closed for a publisher that has not seen the marker.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +103,8 @@ impl Cutover {
     }
 
     pub(crate) async fn is_events_closed(&self) -> Result<bool> {
-        self.request(Step::Target, events_fenced(self.target_admin()?, &self.topology()?)).await
+        self.request(RequestKind::Target, events_fenced(self.target_admin()?, &self.topology()?))
+            .await
     }
 
     pub(crate) async fn resume_consumers(&self, survey: &Survey<'_>) -> Result<()> {
@@ -111,7 +112,7 @@ impl Cutover {
         let consumers = paused.filter_map(|seen| seen.user.consumer.as_ref());
         let admin = self.target_admin()?;
         let requests = consumers.map(|consumer| admin.set_paused(consumer, false));
-        all(requests.map(|request| self.request(Step::Target, request))).await.map(drop)
+        all(requests.map(|request| self.request(RequestKind::Target, request))).await.map(drop)
     }
 
     async fn create_marker(&self) -> Result<()> {
@@ -124,16 +125,16 @@ impl Cutover {
             legacy: false,
         });
         let admin = self.target_admin()?;
-        self.request(Step::Target, admin.assert(&topology)).await.map(drop)
+        self.request(RequestKind::Target, admin.assert(&topology)).await.map(drop)
     }
 
     pub(crate) async fn delete_marker(&self) -> Result<()> {
-        self.request(Step::Target, self.target_admin()?.retire(&marker())).await.map(drop)
+        self.request(RequestKind::Target, self.target_admin()?.retire(&marker())).await.map(drop)
     }
 
     pub(crate) async fn open_events(&self) -> Result<()> {
         self.request(
-            Step::Target,
+            RequestKind::Target,
             set_events_fenced(self.target_admin()?, &self.topology()?, false),
         )
         .await
@@ -143,19 +144,19 @@ impl Cutover {
     pub(crate) async fn close_events(&self) -> Result<()> {
         let topology = self.topology()?;
         match self
-            .limit(Step::Target, set_events_fenced(self.target_admin()?, &topology, true))
+            .limit(RequestKind::Target, set_events_fenced(self.target_admin()?, &topology, true))
             .await?
         {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            result => result.map_err(broker(Step::Target))?,
+            result => result.map_err(broker(RequestKind::Target))?,
         }
         // The stream refuses this message after it has processed all earlier ones.
         let options = AppendOptions { expected_last: Some(1), ..AppendOptions::default() };
-        let streams = self.target()?.streams().map_err(broker(Step::Target))?;
+        let streams = self.target()?.streams().map_err(broker(RequestKind::Target))?;
         let flush = streams.append(Message::new(marker_subject(), ""), options);
-        match self.limit(Step::Target, flush).await? {
+        match self.limit(RequestKind::Target, flush).await? {
             Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Full) => Ok(()),
-            result => result.map(drop).map_err(broker(Step::Target)),
+            result => result.map(drop).map_err(broker(RequestKind::Target)),
         }
     }
 }

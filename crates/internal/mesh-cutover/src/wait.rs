@@ -14,8 +14,8 @@ use mesh_core::port::{Clock, ErrorKind, TransportError, timeout};
 
 use crate::survey::Survey;
 use crate::{
-    Cutover, CutoverError, Progress, Record, Result, Status, Step, Waiting, WaitingKind, blocked,
-    broker,
+    Cutover, CutoverError, Progress, Record, RequestKind, Result, Status, Waiting, WaitingKind,
+    blocked, broker,
 };
 
 /// How long a request may take before it is reported.
@@ -53,8 +53,8 @@ impl Reported {
 pub(crate) struct TimeLimit {
     /// In monotonic time.
     deadline: Duration,
-    slow: BTreeSet<Step>,
-    given_up: BTreeSet<Step>,
+    slow: BTreeSet<RequestKind>,
+    given_up: BTreeSet<RequestKind>,
 }
 
 impl TimeLimit {
@@ -89,7 +89,7 @@ impl Cutover {
     /// Makes a request to the broker that `step` names, within the command's time limit.
     pub(crate) async fn request<T>(
         &self,
-        step: Step,
+        step: RequestKind,
         request: impl Future<Output = Result<T, TransportError>> + Send,
     ) -> Result<T> {
         self.limit(step, request).await?.map_err(broker(step))
@@ -98,7 +98,7 @@ impl Cutover {
     /// Like [`request`](Self::request), for a caller that interprets the output itself.
     pub(crate) async fn limit<T>(
         &self,
-        step: Step,
+        step: RequestKind,
         request: impl Future<Output = T> + Send,
     ) -> Result<T> {
         // Otherwise, each further request to a frozen broker would prolong the command.
@@ -163,12 +163,14 @@ impl Cutover {
 
     /// Returns whether a failed request is likely to succeed in a later round. A broker that the
     /// command has reached before may be restarting, frozen or electing a leader.
-    fn may_recover(&self, step: Step, error: &TransportError) -> bool {
+    fn may_recover(&self, step: RequestKind, error: &TransportError) -> bool {
         let was_reached = match step {
-            Step::Target => self.ports.target.is_ok(),
-            Step::Source | Step::Accounts | Step::Disconnect => self.ports.source.is_ok(),
-            Step::Import => self.ports.source.is_ok() && self.ports.target.is_ok(),
-            Step::Clients | Step::Controller => false,
+            RequestKind::Target => self.ports.target.is_ok(),
+            RequestKind::Source | RequestKind::Accounts | RequestKind::Disconnect => {
+                self.ports.source.is_ok()
+            }
+            RequestKind::Import => self.ports.source.is_ok() && self.ports.target.is_ok(),
+            RequestKind::Clients | RequestKind::Controller => false,
         };
         was_reached && error.is_retryable()
     }

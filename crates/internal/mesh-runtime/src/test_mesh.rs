@@ -154,7 +154,7 @@ impl TestMesh {
     }
 
     async fn read(&self, stream: StreamName) -> Result<Vec<Message>, Error> {
-        let administration = self.mesh.controller().administration()?;
+        let administration = self.mesh.controller().require_log()?;
         let mut messages = Vec::new();
         let mut from = 1;
         while let Some(stored) =

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mesh_admin::{dead_letters, standalone};
-use mesh_core::port::{Capability, Connection};
+use mesh_core::port::Connection;
 use mesh_deploy::inspection::{Overview, Query};
 use mesh_manifest::Inspect;
 use mesh_policy::graph::Flows;

@@ -64,7 +64,7 @@ async fn tail_on_nats_creates_nothing_and_reports_a_gap_after_a_restart() {
     let project = Project::new("event-nats", "event");
     let server = project.on_nats().await;
     let controller = project.provision().await;
-    let admin = controller.administration().unwrap();
+    let admin = controller.require_log().unwrap();
     let resources = admin.list().await.unwrap();
     publish_and_tail(&project).await;
     let tail = start_tail(&project.dir.0, "--count 1 --json", Stdio::piped()).await;

@@ -170,7 +170,7 @@ impl Fixture {
     }
 
     async fn retire_consumer(&self) {
-        let admin = self.controller.administration().unwrap();
+        let admin = self.controller.require_log().unwrap();
         assert!(admin.retire(&consumer(StreamName::Events, "n1_audit")).await.unwrap());
         self.run_until_idle().await;
     }
@@ -178,21 +178,21 @@ impl Fixture {
     /// Returns the numbers of events in flight and not yet delivered.
     async fn backlog(&self) -> (u64, u64) {
         self.run_until_idle().await;
-        let admin = self.controller.administration().unwrap();
+        let admin = self.controller.require_log().unwrap();
         let state = admin.inspect_consumer(&consumer(StreamName::Events, "n1_audit")).await;
         let state = state.unwrap().unwrap();
         (state.in_flight.unwrap(), state.pending)
     }
 
     async fn stored_events(&self) -> u64 {
-        let admin = self.controller.administration().unwrap();
+        let admin = self.controller.require_log().unwrap();
         admin.inspect(StreamName::Events).await.unwrap().unwrap().messages
     }
 
     /// Returns the last message on a subject, once all ready tasks have run.
     async fn last(&self, stream: StreamName, subject_name: &str) -> Message {
         self.run_until_idle().await;
-        let admin = self.controller.administration().unwrap();
+        let admin = self.controller.require_log().unwrap();
         admin
             .read(stream, Position::LastBySubject(subject(subject_name)))
             .await
@@ -203,7 +203,7 @@ impl Fixture {
 
     async fn dead_letters(&self) -> u64 {
         self.run_until_idle().await;
-        let admin = self.controller.administration().unwrap();
+        let admin = self.controller.require_log().unwrap();
         admin.inspect(StreamName::EventsDead).await.unwrap().unwrap().messages
     }
 
@@ -234,7 +234,7 @@ async fn configure(controller: &Connection, change: impl FnOnce(&mut ConsumerSpe
         Topology::new().with_module(&node("n1"), &module_name("audit"), &consumes).unwrap();
     let mut spec = topology.consumers().last().unwrap().clone();
     change(&mut spec);
-    let admin = controller.administration().unwrap();
+    let admin = controller.require_log().unwrap();
     let topology = topology.with_consumer(spec);
     admin.reconcile(&topology, &admin.assert(&topology).await.unwrap()).await.unwrap();
 }

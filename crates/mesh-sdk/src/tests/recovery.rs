@@ -154,7 +154,7 @@ impl Scenario {
     /// Waits until `time` after the start, and returns the numbers of successes and dead letters.
     async fn counts_at(&self, time: Duration) -> (u32, u64) {
         sleep(time.checked_sub(self.clock.monotonic()).unwrap()).await;
-        let dead = self.controller.administration().unwrap().inspect(StreamName::EventsDead).await;
+        let dead = self.controller.require_log().unwrap().inspect(StreamName::EventsDead).await;
         (self.latencies.lock().len().try_into().unwrap(), dead.unwrap().unwrap().messages)
     }
 
@@ -295,7 +295,7 @@ async fn replicas_with_separate_stores_give_up_within_the_delivery_limit() {
     assert_eq!(scenario.counts_at(44 * MINUTE).await, (0, 0));
     assert_eq!(scenario.counts_at(100 * MINUTE).await, (0, 100));
     for sequence in 1..=100 {
-        let admin = scenario.controller.administration().unwrap();
+        let admin = scenario.controller.require_log().unwrap();
         let stored = admin.read(StreamName::EventsDead, Position::Sequence(sequence)).await;
         let letter = DeadLetter::parse(&stored.unwrap().unwrap().message).unwrap();
         assert_eq!(letter.reason, DeadLetterReason::MaxAttempts);

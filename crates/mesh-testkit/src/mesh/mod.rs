@@ -70,7 +70,7 @@ pub use cutover::{CutoverStep, RehearsalError};
 pub use files::{SetupError, in_memory_user};
 pub use history::{EventTrace, History};
 pub use mesh_core::dead_letter::DeadLetterReason;
-pub use mesh_cutover::{CutoverError, Phase, Status as CutoverStatus, Step as CutoverStep};
+pub use mesh_cutover::{CutoverError, Phase, RequestKind, Status as CutoverStatus};
 pub use mesh_policy::compose::Source;
 pub use property::run_case;
 pub use services::AnyService;

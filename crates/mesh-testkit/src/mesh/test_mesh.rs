@@ -450,7 +450,7 @@ impl TestMesh {
 
     /// Adds new dead letters to the log.
     async fn log_dead_letters(&self, index: usize, mesh: &InMemoryMesh) {
-        let Ok(administration) = mesh.controller().administration() else { return };
+        let Ok(administration) = mesh.controller().require_log() else { return };
         loop {
             let position =
                 Position::Next { from: self.dead_letters.lock()[index] + 1, filter: None };

@@ -33,7 +33,7 @@ pub(crate) struct Stream {
 
 #[derive(Debug)]
 pub(crate) struct State {
-    spec: StreamSpec,
+    pub(crate) spec: StreamSpec,
     pub(crate) log: Log,
     pub(crate) consumers: BTreeMap<ConsumerName, Consumer>,
     /// The number of consumers ever created.

@@ -41,7 +41,7 @@ async fn messages_expire_after_max_age() {
     fixture.emit("a").await;
     fixture.clock.advance(Duration::from_secs(90 * 24 * 60 * 60));
     fixture.emit("b").await;
-    let admin = fixture.controller.administration().unwrap();
+    let admin = fixture.controller.require_log().unwrap();
     let state = admin.inspect(StreamName::Events).await.unwrap().unwrap();
     assert_eq!((state.messages, state.last_sequence), (1, Some(2)));
     let reader = fixture.connect("audit");
@@ -56,7 +56,7 @@ async fn plain_publish_cannot_replace_declaration() {
     let transport = fixture.controller.transport();
     let result = transport.publish(publish, Default::default()).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Invalid);
-    let admin = fixture.controller.administration().unwrap();
+    let admin = fixture.controller.require_log().unwrap();
     let state = admin.inspect(StreamName::Nodes).await.unwrap().unwrap();
     assert_eq!(state.messages, 0);
 }
@@ -77,7 +77,7 @@ async fn plain_publish_is_stored_without_reply_address() {
     let ack = tool.next().await.unwrap().unwrap();
     assert_eq!(&ack.payload()[..], br#"{"stream":"EVENTS","seq":1}"#);
     assert_eq!(ack.reply(), None);
-    let admin = fixture.controller.administration().unwrap();
+    let admin = fixture.controller.require_log().unwrap();
     let stored = admin.read(StreamName::Events, Position::Sequence(1)).await;
     assert_eq!(stored.unwrap().unwrap().message.reply(), None);
 }

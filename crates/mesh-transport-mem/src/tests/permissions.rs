@@ -98,7 +98,7 @@ async fn administration_checks_current_permissions() {
     let restricted =
         Permissions { publish: Rules::allow([filter("mesh.>")]), ..Permissions::allow_all() };
     fixture.broker.set_permissions(&controller(), &restricted);
-    let admin = fixture.controller.administration().unwrap();
+    let admin = fixture.controller.require_log().unwrap();
     let audit = events("n1_audit");
     let denied = |kind: Option<ErrorKind>| assert_eq!(kind, Some(ErrorKind::Denied));
     let kind = |error: TransportError| error.kind();

@@ -19,7 +19,7 @@ use mesh_core::event::EVENT_ID;
 use mesh_core::event::EventPattern;
 use mesh_core::message::{HeaderValue, Message, PublishId, names};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{AppendOptions, Capability, Connection, Resource, TransportError};
+use mesh_core::port::{AppendOptions, Connection, Resource, TransportError};
 use mesh_core::subject::Subject;
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::port::{Capability, Connection, timeout};
+use mesh_core::port::{Connection, timeout};
 use mesh_core::time::Timestamp;
 use mesh_manifest::Inspect;
 use serde::Serialize;

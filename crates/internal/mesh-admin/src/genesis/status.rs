@@ -228,3 +228,76 @@ fn unanswered_queues(streams: &[StreamStatus], consumers: &[ConsumerStatus]) -> 
     }
     alarms
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use mesh_core::permissions::Permissions;
+    use mesh_core::port::{ConsumerState, Drift, ErrorKind, Operation, StreamState};
+    use mesh_core::topology::ConsumerRef;
+    use mesh_testkit::clock::ManualClock;
+    use mesh_testkit::fixtures::controller;
+    use mesh_transport_mem::InMemoryDurableBroker;
+
+    use super::*;
+
+    type Result<T> = std::result::Result<T, TransportError>;
+
+    /// A broker of queues on which the consumers of one stream do not answer.
+    #[derive(Debug)]
+    struct NodeDown(Arc<dyn Administration>, StreamName);
+
+    #[async_trait::async_trait]
+    impl Administration for NodeDown {
+        async fn inspect_consumer(&self, consumer: &ConsumerRef) -> Result<Option<ConsumerState>> {
+            if consumer.stream == self.1 {
+                return Err(TransportError::new(ErrorKind::Unavailable, Operation::Inspect));
+            }
+            self.0.inspect_consumer(consumer).await
+        }
+
+        async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>> {
+            self.0.assert(topology).await
+        }
+
+        async fn compare(&self, topology: &Topology) -> Result<Vec<Drift>> {
+            self.0.compare(topology).await
+        }
+
+        async fn list(&self) -> Result<Vec<Resource>> {
+            self.0.list().await
+        }
+
+        async fn inspect(&self, stream: StreamName) -> Result<Option<StreamState>> {
+            self.0.inspect(stream).await
+        }
+
+        async fn retire(&self, consumer: &ConsumerRef) -> Result<bool> {
+            self.0.retire(consumer).await
+        }
+    }
+
+    #[tokio::test]
+    async fn every_queue_that_does_not_answer_raises_an_alarm() {
+        let broker = InMemoryDurableBroker::builder(Arc::new(ManualClock::new())).build();
+        let healthy = broker.connect(controller(), Permissions::allow_all()).unwrap();
+        let [node, module] = ["n1", "mail"];
+        let topology = Topology::new().with_node(&node.parse().unwrap());
+        let consumes = ["shop.>".parse().unwrap()];
+        let topology = topology
+            .with_module(&node.parse().unwrap(), &module.parse().unwrap(), &consumes)
+            .unwrap();
+        let admin = healthy.administration().unwrap();
+        admin.assert(&topology).await.unwrap();
+        let genesis = Genesis::new(&topology);
+        for ConsumerRef { stream, .. } in topology.consumers().iter().map(|spec| &spec.reference) {
+            let down =
+                healthy.clone().with_administration(Arc::new(NodeDown(Arc::clone(admin), *stream)));
+            let status = Status::inspect(&genesis, &down, None).await.unwrap();
+            let alarms =
+                status.alarms.iter().filter(|alarm| alarm.message.contains("does not answer"));
+            assert_eq!(alarms.count(), 1, "{stream}: {:?}", status.alarms);
+        }
+    }
+}

@@ -27,7 +27,9 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, select};
 use mesh_core::log_limit::LogLimit;
-use mesh_core::port::{AckFloor, Clock, Connection, ErrorKind, LogAdministration, TransportError};
+use mesh_core::port::{
+    AckFloor, Clock, Connection, ErrorKind, LogAdministration, Operation, TransportError,
+};
 use mesh_core::topology::{StreamName, Topology};
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;

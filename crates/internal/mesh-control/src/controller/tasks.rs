@@ -5,7 +5,7 @@ use mesh_core::identity::Instance;
 use mesh_core::json::JsonText;
 use mesh_core::message::PublishId;
 use mesh_core::name::NodeName;
-use mesh_core::port::{AppendOptions, Capability, Connection, Position};
+use mesh_core::port::{AppendOptions, Connection, Position};
 use mesh_core::provision::{
     GrantRequest, Handover, MAX_HANDOVER_BYTES, ProvisionKey, WithdrawRequest,
 };

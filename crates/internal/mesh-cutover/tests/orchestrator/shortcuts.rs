@@ -95,7 +95,7 @@ fn leaving_the_target_open_while_armed_reorders() {
         async |context, path| {
             context.arm().await;
             if path == Path::Shortcut {
-                let admin = context.rehearsal.target().controller().administration().unwrap();
+                let admin = context.rehearsal.target().controller().require_log().unwrap();
                 set_events_fenced(&**admin, &mesh("").topology().unwrap(), false).await.unwrap();
             }
             context.publish(1).await;
@@ -201,7 +201,7 @@ fn pausing_the_target_until_the_handlers_end_stalls_other_keys() {
             context.publish(RETRYING).await;
             context.impatient().switch(NOBODY).await.unwrap();
             if path == Path::Shortcut {
-                let admin = context.rehearsal.target().controller().administration().unwrap();
+                let admin = context.rehearsal.target().controller().require_log().unwrap();
                 let consumer = ConsumerRef::new(StreamName::Events, "n1_mail".parse().unwrap());
                 admin.set_paused(&consumer, true).await.unwrap();
             }

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use mesh_admin::standalone;
 use mesh_core::message::Message;
 use mesh_core::port::{
-    Capability, Connection, ErrorKind, LogAdministration, Position, ReceiveError, SubscribeOptions,
+    Connection, ErrorKind, LogAdministration, Position, ReceiveError, SubscribeOptions,
     TransportError,
 };
 use mesh_core::subject::Filter;

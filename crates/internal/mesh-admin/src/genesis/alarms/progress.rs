@@ -222,6 +222,7 @@ mod tests {
             redelivered: Some(redelivered),
             deliveries: None,
             oldest_event: Some("e1".to_owned()),
+            is_unanswered: false,
             has_subscriber: Some(in_flight > 0),
             paused: false,
             failing: false,

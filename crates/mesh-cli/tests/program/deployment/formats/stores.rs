@@ -118,7 +118,7 @@ async fn postgres_remembers_events_and_publishes_its_outbox() {
         let (service, _) = mesh_postgres::attach(service, &pool).await.unwrap();
         let connection = mesh.module(&node, &"mail".parse().unwrap()).unwrap();
         let _running = service.start_on(connection).await.unwrap();
-        let admin = mesh.controller().administration().unwrap();
+        let admin = mesh.controller().require_log().unwrap();
         let first = || admin.read(StreamName::Events, Position::Next { from: 1, filter: None });
         wait_until(async || first().await.unwrap().is_some()).await;
         let event = first().await.unwrap().unwrap().message;

@@ -69,7 +69,7 @@ fn full_tier_host_waits_for_a_raised_shutdown_timeout() {
 /// Returns the sequence number and the message of the declaration that is stored for `n2`.
 async fn declaration(controller: &Connection) -> (u64, Message) {
     let position = Position::LastBySubject("mesh.node.n2.declare".parse().unwrap());
-    let stored = controller.administration().unwrap().read(StreamName::Nodes, position).await;
+    let stored = controller.require_log().unwrap().read(StreamName::Nodes, position).await;
     stored.unwrap().map(|stored| (stored.sequence, stored.message)).unwrap()
 }
 
