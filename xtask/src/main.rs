@@ -43,7 +43,7 @@ fn main() -> ExitCode {
         ["audit"] => lint::deny("advisories"),
         ["book"] => book(),
         ["dist"] => dist::dist(),
-        ["demo"] => run_with_mesh("cutover-demo", "-p mesh-tests", &[]),
+        ["demo"] => run_with_mesh("cutover-demo", "-p mesh-benches", &[]),
         ["bench", "cutover", rest @ ..] => bench("cutover-demo", &[&["--bench"], rest].concat()),
         ["bench", arguments @ ..] => bench("mesh-benches", arguments),
         ["fuzz", arguments @ ..] if arguments.iter().all(is_filter) => fuzz::fuzz(arguments),
@@ -79,6 +79,6 @@ fn run_with_mesh(program: &str, options: &str, arguments: &[&str]) -> Result {
 }
 
 fn bench(program: &str, arguments: &[&str]) -> Result {
-    let options = "--release -p mesh-tests -p mesh-benches --features mesh-benches/ruststream";
+    let options = "--release -p mesh-benches --features mesh-benches/ruststream";
     run_with_mesh(program, options, arguments)
 }

@@ -8,9 +8,9 @@ use std::time::Instant;
 use crate::process::{cargo, command, run, run_and_record};
 use crate::{Result, dist, lint};
 
-/// Every invocation selects the whole workspace, because a subset would enable different features
-/// and compile the dependencies again.
-const CARGO_TEST: &str = "test --workspace --locked --no-fail-fast";
+/// Every invocation selects the same packages, because others would enable different features and
+/// compile the dependencies again. The benchmarks need many more dependencies, and have their own stage.
+const CARGO_TEST: &str = "test --workspace --exclude mesh-benches --locked --no-fail-fast";
 
 /// A part of the full tier. CONTRIBUTING.md gives their durations.
 enum Stage {
@@ -29,6 +29,7 @@ const STAGES: &[(&str, Stage)] = &[
     ("general", Stage::Tests(&[])),
     ("oldest-rabbitmq", Stage::Task(oldest_rabbitmq)),
     ("oldest-nats", Stage::Task(oldest_nats)),
+    ("benchmarks", Stage::Task(benchmarks)),
     ("artefacts", Stage::Task(artefacts)),
     ("features", Stage::Task(lint::each_feature)),
     ("minimum-versions", Stage::Task(lint::minimum_versions)),
@@ -148,6 +149,11 @@ fn oldest_nats() -> Result {
     timed(tests("--oldest-nats", "--test integration")?.args(suites).args(skipped.clone()))?;
     timed(tests("--oldest-nats", "--test program")?.arg("deployment::adoption::"))?;
     timed(tests("--oldest-nats", "--lib")?.arg("admin::tests::").args(skipped))
+}
+
+fn benchmarks() -> Result {
+    run(&mut cargo("build --package mesh-benches --locked"))?;
+    timed(&mut cargo("test --package mesh-benches --locked"))
 }
 
 fn artefacts() -> Result {

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import os
 import unittest
 import uuid
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from meshbus import Event, MeshError, Service
 from pydantic import BaseModel
+
+EXAMPLES = int(os.environ["EXAMPLES"])
 
 LANGUAGES = ["python", "rust", "typescript"]
 
@@ -100,7 +103,7 @@ class RoundTripTest(unittest.TestCase):
         self.runner.run(sender.__aenter__())
         self.addCleanup(lambda: self.runner.run(sender.__aexit__()))
 
-    @settings(max_examples=200, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    @settings(max_examples=EXAMPLES, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(VALUES, HEADERS, BAGGAGE, st.text(min_size=1))
     @example(Case([1234567890123456789, 2.0**60], [1234567890123456789, 2**60]), Case({}, {}), Case(None), "1")
     def test_round_trip(self, value: Case, headers: Case, baggage: Case, schema: str) -> None:

@@ -108,5 +108,6 @@ test("a value, its options and its context return from each language", async (t)
     }
   }
   const schemas = fc.string({ unit: "binary", minLength: 1 });
-  await fc.assert(fc.asyncProperty(values, headers, baggage, schemas, check), { seed: 1, numRuns: 300 });
+  const numRuns = Number(process.env.EXAMPLES);
+  await fc.assert(fc.asyncProperty(values, headers, baggage, schemas, check), { seed: 1, numRuns });
 });

@@ -123,7 +123,7 @@ fn with_prefetch(prefetch: usize) -> ConsumeOptions {
 /// Renewals and isolation both add AMQP consumers to a channel. RabbitMQ 3.10 replays its log
 /// incorrectly if a queue has had more than 32, so this matters most in the `oldest-rabbitmq` stage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restart_keeps_the_events_that_a_lost_channel_held() {
+async fn full_tier_restart_keeps_the_events_that_a_lost_channel_held() {
     const COUNT: usize = 100;
     let renewing = ConsumeOptions { read_ahead: 1.try_into().ok(), ..with_prefetch(COUNT) };
     // With this limit, every redelivery is isolated.

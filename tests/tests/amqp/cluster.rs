@@ -82,8 +82,7 @@ async fn inspect(connection: &Connection) -> Result<ConsumerState, TransportErro
 }
 
 #[tokio::test]
-#[ignore = "requires a broker"]
-async fn queue_that_does_not_answer_is_not_empty_and_loses_no_delivery() {
+async fn full_tier_queue_that_does_not_answer_is_not_empty_and_loses_no_delivery() {
     use MemberChange::{Resume, Start, Stop, Suspend};
     let server = rabbit::shared().await.unwrap();
     for (fault, repair, is_running) in

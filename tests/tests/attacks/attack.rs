@@ -68,14 +68,18 @@ pub struct Attack {
     /// The attacker's action, as a verb phrase.
     pub description: &'static str,
     pub run: AttackFn,
-    /// The weight of the trial that runs the attack on three clusters at once.
-    pub cluster_weight: Weight,
+    pub is_flood: bool,
 }
 
 impl Attack {
-    /// Marks an attack that sends as fast as it can, which on clusters would time out other trials.
+    /// Marks an attack that sends as fast as it can, which only the full tier runs.
     pub const fn flood(self) -> Self {
-        Self { cluster_weight: Weight::Exclusive, ..self }
+        Self { is_flood: true, ..self }
+    }
+
+    /// Returns the weight of the trial on three clusters at once. A flood would time out other trials.
+    pub const fn cluster_weight(self) -> Weight {
+        if self.is_flood { Weight::Exclusive } else { Weight::Normal }
     }
 }
 
@@ -91,7 +95,7 @@ macro_rules! attack {
             attacker: $attacker,
             description: $description,
             run: |$mode| Box::pin($run),
-            cluster_weight: mesh_tests::schedule::Weight::Normal,
+            is_flood: false,
         }
     };
 }

@@ -45,7 +45,7 @@ pub fn trials(table: &Arc<Table>, attacks: &[Attack]) -> Vec<Trial> {
             let name = format!("full_tier_cluster{suffix}::{}", attack.name);
             let table = Arc::clone(table);
             let run = move || run_through_members(&table, attack, mode);
-            trials.push(trial(&name, attack.cluster_weight, run));
+            trials.push(trial(&name, attack.cluster_weight(), run));
         }
     }
     trials

@@ -86,7 +86,8 @@ fn main() -> ExitCode {
         for mode in Mode::ALL {
             let table = Arc::clone(&table);
             let outcomes = Arc::clone(&outcomes);
-            let name = format!("{}::{}", mode_name(mode), attack.name);
+            let tier = if attack.is_flood { "full_tier_flood::" } else { "" };
+            let name = format!("{}::{tier}{}", mode_name(mode), attack.name);
             trials.push(trial(&name, Weight::Normal, move || {
                 let outcome = run_attack(attack, mode)?;
                 let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);

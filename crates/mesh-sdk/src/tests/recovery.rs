@@ -168,7 +168,8 @@ fn fail_if(condition: bool) -> HandlerResult {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_clears_within_seconds_of_a_short_outage() {
+#[ignore = "full tier"]
+async fn full_tier_backlog_clears_within_seconds_of_a_short_outage() {
     for kind in ALL {
         let scenario = Scenario::new(kind, |_, now| fail_if(now < 13 * SECOND)).await;
         scenario.publish(0..2000).await;
@@ -215,7 +216,8 @@ async fn restart_during_an_outage_leaves_no_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousands_of_bad_events_do_not_delay_healthy_ones() {
+#[ignore = "full tier"]
+async fn full_tier_thousands_of_bad_events_do_not_delay_healthy_ones() {
     let scenario = Scenario::new(Kind::Nats, |number, _| fail_if(number < 3000)).await;
     scenario.publish(0..3000).await;
     let _audit = scenario.start().await;
@@ -276,7 +278,8 @@ async fn backlog_passes_at_the_rate_limit_of_another_service() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn steady_failures_do_not_delay_the_other_events() {
+#[ignore = "full tier"]
+async fn full_tier_steady_failures_do_not_delay_the_other_events() {
     for kind in UNORDERED {
         let scenario = Scenario::new(kind, |number, _| fail_if(number % 2 == 0)).await;
         let _audit = scenario.start().await;
@@ -324,7 +327,8 @@ async fn bad_events_of_one_key_share_their_retry_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_that_fails_only_sometimes_clears_a_window_in_six_minutes() {
+#[ignore = "full tier"]
+async fn full_tier_key_that_fails_only_sometimes_clears_a_window_in_six_minutes() {
     for (kind, windows) in ORDERED.into_iter().zip([1, 2]) {
         let is_bad = |number| number % (2 * KEYS) == 0;
         let scenario = Scenario::new(kind, move |number, _| fail_if(is_bad(number))).await;

@@ -68,7 +68,6 @@ pub(super) async fn reconcile<R: Requester>(
 
     require_other_streams(api, topology).await?;
 
-    // Existing streams come first, because one may release a subject that a missing stream needs.
     let mut drift = Vec::new();
     let mut missing = Vec::new();
     for (spec, settings) in &streams {

@@ -76,7 +76,8 @@ async fn runbook_moves_a_running_mesh_of_three_languages() {
     // Installing the SDKs can take a minute, during which other tests may use the machine.
     schedule::declare(Weight::Heavy);
     let source = SourceKind::FromEnvironment;
-    let mut rig = Rig::start(Setup { source, programs, ..setup(4, 60) }).await;
+    let rate = mesh_tests::by_tier(20, 60);
+    let mut rig = Rig::start(Setup { source, programs, ..setup(4, rate) }).await;
     let printed = rig.dir.path().join("tail.log");
     let stdout = fs::File::create(&printed).unwrap().into();
     let dir = rig.dir.path();

@@ -306,8 +306,8 @@ async fn follow(mesh: Mesh, queue_type: &str, kills: &[Kill]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn system_moves_while_the_bridge_and_each_broker_are_killed() {
+#[ignore = "full tier"]
+async fn full_tier_system_moves_while_the_bridge_and_each_broker_are_killed() {
     follow(Mesh::Nats, "quorum", &[Kill::Bridge, Kill::Nats, Kill::RabbitMq]).await;
 }
 

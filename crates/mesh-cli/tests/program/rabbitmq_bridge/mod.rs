@@ -130,8 +130,8 @@ async fn nothing_is_taken_until_the_named_module_consumes_every_event() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn every_type_of_queue_is_left_to_another_consumer() {
+#[ignore = "full tier"]
+async fn full_tier_every_type_of_queue_is_left_to_another_consumer() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     let _new = fixture.consumer("new", "shop.>");
     let mut expected = Vec::new();
@@ -227,8 +227,8 @@ async fn only_repeats_of_a_unique_message_id_share_an_event_id() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
+#[ignore = "full tier"]
+async fn full_tier_clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     fixture.pika(&json!(["declare", "q", { "x-queue-type": "quorum", "x-delivery-limit": 20 }]));
     let _new = fixture.consumer("new", "shop.>");
@@ -267,8 +267,8 @@ async fn clean_restart_in_a_backlog_repeats_and_reorders_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn restarts_do_not_exhaust_a_delivery_limit() {
+#[ignore = "full tier"]
+async fn full_tier_restarts_do_not_exhaust_a_delivery_limit() {
     let mut fixture = Fixture::shared(Mesh::Nats).await;
     let policy = json!({ "pattern": "", "definition": { "delivery-limit": 1 } });
     let host = &fixture.hosts[0];
@@ -558,8 +558,8 @@ async fn dead_letter_is_replayed_although_its_echo_was_skipped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn outgoing_events_wait_in_one_order_unless_no_queue_can_receive_them() {
+#[ignore = "full tier"]
+async fn full_tier_outgoing_events_wait_in_one_order_unless_no_queue_can_receive_them() {
     for mesh in [Mesh::Nats, Mesh::RabbitMq] {
         let mut fixture = Fixture::shared(mesh).await;
         let limit = json!({ "x-max-length": 2, "x-overflow": "reject-publish" });

@@ -53,7 +53,7 @@ async fn pass_round_trips(url: &str) {
     }
     let bus = Bus::new(url.to_owned());
     for (sdk, name) in [(Sdk::TypeScript, "round-trip.test"), (Sdk::Python, "test_round_trip")] {
-        run(&mut bus.command(&sdk.program(name)));
+        run(bus.command(&sdk.program(name)).env("EXAMPLES", mesh_tests::by_tier("60", "300")));
     }
     rust.close(Duration::ZERO).await;
 }

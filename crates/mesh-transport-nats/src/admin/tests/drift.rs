@@ -270,8 +270,10 @@ async fn new_stream_takes_a_subject_released_by_another() {
     raw.api("STREAM.CREATE.EVENTS", wide).await;
     let both = only(StreamName::Events);
     let dead = topology().stream(StreamName::EventsDead).unwrap().clone();
-    let drift = admin.converge(&both.with_stream(dead)).await.unwrap();
+    let both = both.with_stream(dead);
+    let drift = admin.reconcile(&both, &admin.compare(&both).await.unwrap()).await.unwrap();
     assert!(fields(&drift).contains(&("EVENTS", "subjects", true)), "{drift:?}");
+    admin.assert(&both).await.unwrap();
     raw.append_all("mesh.events.dead", &["1"]).await;
     assert_eq!(raw.stream("EVENTS_DEAD").await["state"]["messages"], 1);
 }

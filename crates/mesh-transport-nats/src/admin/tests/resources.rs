@@ -330,7 +330,9 @@ async fn second_work_queue_consumer_is_invalid() {
     assert!(error.to_string().contains("unique"), "{error}");
     raw.consumer("BUILDS", "unmanaged").await;
     // The consumer limit is reached.
-    let error = admin.converge(&only(StreamName::Builds)).await.unwrap_err();
+    let builds = only(StreamName::Builds);
+    admin.reconcile(&builds, &admin.compare(&builds).await.unwrap()).await.unwrap();
+    let error = admin.assert(&builds).await.unwrap_err();
     assert_eq!((error.kind(), error.subject()), (ErrorKind::Invalid, Some("BUILDS/builder")));
     assert!(error.to_string().contains("maximum consumers"), "{error}");
 }

@@ -50,7 +50,8 @@ async fn assert_refused(f: &Fixture, cases: Vec<(Message, &str)>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn enrolment_and_rollout_survive_kill_at_every_step() {
+#[ignore = "full tier"]
+async fn full_tier_enrolment_and_rollout_survive_kill_at_every_step() {
     for step in 1.. {
         let mut f = Fixture::start().await;
         let _provider = f.start_provider().await;

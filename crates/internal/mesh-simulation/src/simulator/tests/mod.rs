@@ -256,7 +256,8 @@ fn event_with_lost_confirmation_is_stored_once_and_delivered() {
 }
 
 #[test]
-fn permanently_down_module_ends_run_with_unprocessed_inputs() {
+#[ignore = "full tier"]
+fn full_tier_permanently_down_module_ends_run_with_unprocessed_inputs() {
     // The first sale partitions `mail` permanently, so it cannot subscribe again after the crash.
     let rule = "[[rule]]\nfault = 'partition'\nprincipal = 'mail.*'\nto = '800000h'";
     let mut simulation = sale_with_faults(rule);

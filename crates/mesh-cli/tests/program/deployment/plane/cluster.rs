@@ -65,8 +65,8 @@ impl Plane {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn members_trim_and_store_dead_letters_without_the_controller() {
+#[ignore = "full tier"]
+async fn full_tier_members_trim_and_store_dead_letters_without_the_controller() {
     let mut ports = Vec::new();
     let mut plane = Plane::on_nats();
     plane.assign("web", "1", &["n1"], "");

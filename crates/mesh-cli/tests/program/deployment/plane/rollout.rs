@@ -269,8 +269,8 @@ fn full_tier_quiet_node_is_reported_and_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
-async fn replies_that_a_module_redirects_to_a_host_are_ignored() {
+#[ignore = "full tier"]
+async fn full_tier_replies_that_a_module_redirects_to_a_host_are_ignored() {
     let mut plane = web_on_both_nodes();
     let file = ".mesh/credentials/n1.web.json";
     let credential: Value = serde_json::from_str(&plane.project.read(file)).unwrap();
