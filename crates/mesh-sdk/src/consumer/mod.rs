@@ -1,17 +1,19 @@
-//! Reads a module's events and runs its handlers. The rest of the crate uses only [`Consumer`].
+//! Reads a module's events and runs its handlers. The rest of the crate uses only [`Consumer`], to
+//! which it gives [`Handler`]s.
 //!
 //! ```text
 //! Worker ──▶ dispatch ──▶ runner ──▶ handler     a delivery goes from left to right
 //!               │            │
 //!               │            ├── retry           decides what follows a failure
 //!               │            └── failures        remembers the failures of all events
+//!               ├── delivery                     decodes the event, and holds its permits
 //!               ├── registry                     matches events with handlers, and queues them by key
 //!               ├── failing_keys                 remembers the keys whose events fail
 //!               ├── pool                         limits the handlers that run at once
 //!               └── window                       knows the broker's limit
 //! ```
 //!
-//! Start with [`dispatch`], which has the states of a delivery.
+//! Start with [`dispatch`], which has the states of a delivery. [`health`] summarises the parts.
 
 mod delivery;
 mod dispatch;

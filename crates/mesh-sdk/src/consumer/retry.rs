@@ -6,7 +6,7 @@
 //! | The handler rejects the event | Give up |
 //! | A full stream has refused what an unordered handler published | Postpone, with growing delays |
 //! | It was the last attempt | Give up |
-//! | The event has spent its retry time behind a failing event of its key | Give up |
+//! | With the default schedule, the event has spent its retry time behind a failing event of its key | Give up |
 //! | The event has no handler, and crowds the window | Retry at once |
 //! | Any other | Retry after the handler's delay, or else the policy's |
 //!
