@@ -137,6 +137,9 @@ fn select(filters: &[&str], skipped: &[&str]) -> Result<Command> {
 fn oldest_rabbitmq() -> Result {
     timed(tests("--oldest", "--test conformance")?.args(["--skip", "full_tier"]))?;
     timed(tests("--oldest", "--test integration")?.args(["amqp::", "--skip", "full_tier"]))?;
+    let restarts =
+        ["amqp::broker::full_tier_restart_keeps", "amqp::cluster::full_tier_queue_that_does_not"];
+    timed(tests("--oldest", "--test integration")?.args(restarts))?;
     // Waiting events take another path through the adapter on an older broker.
     timed(tests("--oldest", "--test integration")?.args(["waiting_", "--skip", "nats"]))?;
     timed(tests("--oldest", "--test program")?.args(["cutover::", "rabbitmq_bridge::"]))

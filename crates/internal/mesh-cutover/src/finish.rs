@@ -4,7 +4,7 @@
 //! `finish` gives that up. The steps that may refuse to continue come first, while the operator can
 //! still roll back.
 //!
-//! | RequestKind | Why it comes here |
+//! | Step | Why it comes here |
 //! |---|---|
 //! | 1. Prove again that the source is drained, and wait for the nodes | Days may have passed since `switch` |
 //! | 2. Check the modules' credentials | After step 4, a missing one would block both finishing and rolling back |
@@ -12,10 +12,10 @@
 //! | 4. Record `Finishing` | **From here on, there is no rollback** |
 //! | 5. Replace the credentials, and wait for the processes and nodes | They leave the source before it refuses them |
 //! | 6. Remove the users, and move any remaining messages | No user can publish, so the queues stay empty |
-//! | 7. Remove the controller's user | RequestKind 6 reads the queues as that user |
+//! | 7. Remove the controller's user | Step 6 reads the queues as that user |
 //! | 8. Delete the marker, and record `Finished` | No process follows the marker any more |
 //!
-//! An interrupted `finish` can be repeated. It skips steps 1 to 4 if the phase is `Finishing`. RequestKind 6
+//! An interrupted `finish` can be repeated. It skips steps 1 to 4 if the phase is `Finishing`. Step 6
 //! ends by recording `left_behind` in the journal. If that is set, steps 5 and 6 are skipped too,
 //! because step 7 may already have removed the command's access to the source.
 

@@ -338,7 +338,7 @@ impl<'a> Genesis<'a> {
         let mut updates = Vec::new();
         for drift in &drift {
             let approved = self.approvals.iter().any(|approval| approval.covers(drift));
-            let report = DriftReport::assess(drift, approved, usage).await;
+            let report = DriftReport::assess(drift, approved, usage).await?;
             if mode == Mode::Reconcile && report.status == DriftStatus::Reconcilable {
                 updates.push(drift.clone());
             }

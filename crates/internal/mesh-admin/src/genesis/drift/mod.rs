@@ -3,7 +3,7 @@
 mod policy;
 mod usage;
 
-use mesh_core::port::{Drift, Resource, Setting};
+use mesh_core::port::{Drift, Resource, Setting, TransportError};
 use mesh_core::topology::Topology;
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +96,11 @@ pub struct DriftReport {
 
 impl DriftReport {
     /// Applies the policy to a drifted setting without changing anything.
-    pub(super) async fn assess(drift: &Drift, approved: bool, usage: &Usage<'_>) -> Self {
+    pub(super) async fn assess(
+        drift: &Drift,
+        approved: bool,
+        usage: &Usage<'_>,
+    ) -> Result<Self, TransportError> {
         let Drift { resource, setting, expected, found, .. } = drift.clone();
         let approve = |preparation: &str| {
             format!("{preparation} run `mesh apply --accept {resource}.{setting}`")
@@ -117,10 +121,19 @@ impl DriftReport {
                 Some(reason.to_owned()),
                 approve(&format!("{check}, then")),
             ),
+            NotBelowUsage(UsageMetric::Replicas) => {
+                if !approved && usage.loses_replicas(&resource).await? {
+                    let reason = "with fewer replicas, the stream survives fewer failures";
+                    let hint =
+                        approve(&format!("set `replicas = {found}` under `[bus.adopted]`, or"));
+                    (DriftStatus::NeedsApproval, Some(reason.to_owned()), hint)
+                } else {
+                    safe
+                }
+            }
             NotBelowUsage(metric) if !approved => {
                 let hint = match metric {
                     UsageMetric::Backlog => "let the module handle them first, or discard them with `mesh apply --prune`".to_owned(),
-                    UsageMetric::Replicas => approve(&format!("set `replicas = {found}` under `[bus.adopted]`, or")),
                     _ => approve("wait for usage to drop, raise the limit, or"),
                 };
                 match usage.check(metric, &resource).await {
@@ -131,7 +144,7 @@ impl DriftReport {
             Safe(_) | NeedsApproval(..) | NotBelowUsage(_) => safe,
         };
         let object = resource.to_string();
-        Self {
+        Ok(Self {
             object,
             field: setting.to_string(),
             expected,
@@ -139,7 +152,7 @@ impl DriftReport {
             status,
             reason,
             hint: Some(hint),
-        }
+        })
     }
 
     /// Records the result of an update, given the drift that the broker reported after it.
@@ -165,7 +178,44 @@ impl DriftReport {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use mesh_core::permissions::Permissions;
+    use mesh_core::topology::StreamName;
+    use mesh_testkit::clock::ManualClock;
+    use mesh_testkit::fixtures;
+    use mesh_transport_mem::InMemoryDurableBroker;
+
     use super::*;
+
+    #[tokio::test]
+    async fn only_fewer_replicas_need_approval_and_an_outage_is_an_error() {
+        let broker = InMemoryDurableBroker::builder(Arc::new(ManualClock::new())).build();
+        let controller = broker.connect(fixtures::controller(), Permissions::allow_all()).unwrap();
+        controller
+            .administration()
+            .unwrap()
+            .assert(&Topology::new().with_replicas(3))
+            .await
+            .unwrap();
+        let assess = async |replicas: u8| {
+            let drift = Drift {
+                resource: Resource::Stream(StreamName::Events),
+                setting: Setting::Replicas,
+                expected: replicas.to_string(),
+                found: "3".to_owned(),
+                reconciled: false,
+            };
+            let topology = &Topology::new().with_replicas(replicas);
+            let usage = Usage { controller: &controller, topology };
+            DriftReport::assess(&drift, false, &usage).await.ok().map(|report| report.status)
+        };
+        assert_eq!(assess(1).await, Some(DriftStatus::NeedsApproval));
+        assert_eq!(assess(5).await, Some(DriftStatus::Reconcilable));
+        controller.transport().close(Duration::ZERO).await;
+        assert_eq!(assess(5).await, None);
+    }
 
     #[test]
     fn approval_must_name_a_setting_that_can_need_it() {

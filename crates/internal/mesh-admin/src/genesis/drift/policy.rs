@@ -90,7 +90,12 @@ impl DriftPolicy {
             Retention => new_stream("this setting determines when messages are deleted"),
             Storage => new_stream("messages would move between memory and disk"),
             Sealed => new_stream("a sealed stream cannot be unsealed"),
-            DenyDelete => new_stream("deleting cannot be allowed again, and maintenance needs it"),
+            DenyDelete => Immutable(
+                "deleting cannot be allowed again, and maintenance needs it",
+                "stop the publishers, wait until `mesh status` shows no backlog, save any dead letters \
+                 with `mesh dlq show`, delete the stream with `nats stream rm` and run `mesh apply`; any \
+                 remaining messages are lost",
+            ),
             AllowMessageTtl => new_stream("per-message TTLs cannot be disabled"),
             AllowCounter => new_stream("a counter stream stores no messages"),
             AllowSchedules => new_stream("schedules cannot be disabled"),

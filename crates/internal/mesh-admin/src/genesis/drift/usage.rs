@@ -36,6 +36,15 @@ impl Usage<'_> {
         }
     }
 
+    /// Returns whether a stream has more replicas than the topology gives it.
+    pub(super) async fn loses_replicas(&self, resource: &Resource) -> Result<bool, TransportError> {
+        let Resource::Stream(stream) = *resource else { return Ok(false) };
+        let found = self.controller.require_log()?.settings(stream).await?;
+        Ok(found
+            .zip(self.topology.stream(stream))
+            .is_some_and(|(found, spec)| found.replicas > spec.replicas))
+    }
+
     async fn check_stream(&self, metric: UsageMetric, stream: StreamName) -> Result<(), String> {
         let log = self.controller.require_log().map_err(|error| error.to_string())?;
         let spec = self.topology.stream(stream).ok_or(UNKNOWN_USAGE)?;
@@ -63,10 +72,6 @@ impl Usage<'_> {
                 }
                 Err(format!("the oldest message is from {oldest} and would expire immediately"))
             }
-            (UsageMetric::Replicas, _) => match log.settings(stream).await {
-                Ok(Some(settings)) if settings.replicas <= spec.replicas => Ok(()),
-                _ => Err("with fewer replicas, the stream survives fewer failures".to_owned()),
-            },
             _ => Ok(()),
         }
     }
