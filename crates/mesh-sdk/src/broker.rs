@@ -57,7 +57,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`health`](Self::health) reports the state of the connection and the subscriptions.
 ///
 /// Every operation returns within its timeout plus 500 ms, even if the transport hangs. The timeout
-/// of `subscribe` and `handle` is 20 s, or 100 s for `subscribe` on RabbitMQ.
+/// of `subscribe` and `handle` is 20 s, or 120 s for `subscribe` on RabbitMQ.
 ///
 /// When the last clone is dropped, handlers receive no further messages, and running handlers
 /// continue to completion. A handler that holds a clone keeps the broker alive until `close` is

@@ -88,7 +88,11 @@ impl Client {
     /// Returns the deadline for restoring a subscription, which takes up to four times as many round
     /// trips as connecting. Heartbeats end it sooner if the broker is silent.
     pub(crate) fn default_deadline(&self) -> Instant {
-        deadline(self.options.connect_timeout * 4)
+        deadline(self.default_timeout())
+    }
+
+    pub(crate) fn default_timeout(&self) -> Duration {
+        self.options.connect_timeout * 4
     }
 }
 
@@ -183,6 +187,7 @@ impl Registration {
     pub(crate) async fn resubscribe<T, F>(
         &mut self,
         mut session: Arc<Session>,
+        timeout: Duration,
         open: impl Fn(Arc<Session>, Instant) -> F,
         is_fatal: fn(&TransportError) -> bool,
     ) -> Result<Option<T>, TransportError>
@@ -212,7 +217,7 @@ impl Registration {
             };
             let Some(next) = next else { return Ok(None) };
             session = next;
-            match open(Arc::clone(&session), self.client.default_deadline()).await {
+            match open(Arc::clone(&session), deadline(timeout)).await {
                 Ok(opened) => {
                     slot.register_subscription(self.id, &session);
                     self.subscribed_at = Instant::now();

@@ -80,7 +80,8 @@ async fn full_tier_modules_start_and_reconnect() {
         let mut handled = fixture.subscribe(&audit).await;
         for number in 0..2 {
             mail.publish("sent", &number).await.unwrap();
-            assert_eq!(wait(handled.recv()).await, Some(number));
+            // After the cut, an ordered module on RabbitMQ needs about 40 round trips.
+            assert_eq!(tokio::time::timeout(80 * DELAY, handled.recv()).await, Ok(Some(number)));
             if kind == Kind::Amqp {
                 // The first call of a connection also opens its channels and its reply queue.
                 let _may_time_out: Result<u32, _> = audit.request("mail.send", &()).await;

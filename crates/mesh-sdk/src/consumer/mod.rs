@@ -59,9 +59,9 @@ pub(crate) struct Consumer {
 impl Consumer {
     /// Returns how long the transport may take to open a consumer.
     pub(crate) fn open_timeout(connection: &Connection) -> Duration {
-        // RabbitMQ, which has no ack wait, needs 12 round trips, or about 25 with an election.
+        // RabbitMQ, which has no ack wait, needs 12 round trips, or over 30 with an election.
         let has_ack_wait = connection.transport().capabilities().has(Capability::AckWait);
-        if has_ack_wait { DEFAULT_TIMEOUT } else { 5 * DEFAULT_TIMEOUT }
+        if has_ack_wait { DEFAULT_TIMEOUT } else { 6 * DEFAULT_TIMEOUT }
     }
 
     /// Opens the consumer, which is read until the worker stops. It takes no event before the first

@@ -31,6 +31,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use acker::AmqpAcker;
 use acks::AckCounter;
@@ -242,6 +243,12 @@ impl Consumer {
             self.delete_old_lock(&session, deadline).await;
         }
         self.open(session, deadline).await
+    }
+
+    /// Returns the timeout of an [`open`](Self::open) that no caller waits for. An election takes over
+    /// 30 round trips. It starts again after a timeout, so on a slow link it would never end.
+    fn reopen_timeout(&self) -> Duration {
+        self.client.default_timeout() * if self.config.ordered { 3 } else { 1 }
     }
 
     async fn open(&self, session: Arc<Session>, deadline: Instant) -> Result<(), TransportError> {

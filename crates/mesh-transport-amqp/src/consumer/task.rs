@@ -159,7 +159,7 @@ impl Task {
         let open = |session: Arc<Session>, deadline| async move {
             consumer.open(Arc::clone(&session), deadline).await.map(|()| session)
         };
-        self.registration.resubscribe(session, open, is_fatal).await
+        self.registration.resubscribe(session, consumer.reopen_timeout(), open, is_fatal).await
     }
 
     /// Waits for the next round of the election, and takes part in it.
@@ -177,7 +177,8 @@ impl Task {
             () = self.registration.stream_dropped() => return Ok(None),
             () = tokio::time::sleep(poll_delay()) => {}
         }
-        match self.consumer.open(Arc::clone(&session), client.default_deadline()).await {
+        let deadline = deadline(self.consumer.reopen_timeout());
+        match self.consumer.open(Arc::clone(&session), deadline).await {
             Ok(()) => Ok(Some(session)),
             Err(_) => self.reopen(session).await,
         }

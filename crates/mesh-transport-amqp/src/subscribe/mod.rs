@@ -291,7 +291,8 @@ impl<T: Send> Task<T> {
                 opened
             };
             let is_fatal = |error: &TransportError| !error.is_retryable();
-            let reopening = self.registration.resubscribe(session, open, is_fatal);
+            let timeout = self.registration.client.default_timeout();
+            let reopening = self.registration.resubscribe(session, timeout, open, is_fatal);
             let drain_request = self.drain_request.as_mut().map(watch::Receiver::changed);
             let reopened = tokio::select! {
                 biased;
