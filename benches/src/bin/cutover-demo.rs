@@ -3,6 +3,7 @@
 //! Moves a running mesh from a private RabbitMQ node to a private nats-server with the `mesh` binary
 //! in the same directory, and counts the events. With `--bench`, it moves 20 modules that publish
 //! `RATE` events a second back and forth, and also measures the delays.
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
 use std::collections::HashMap;
 use std::error::Error;
