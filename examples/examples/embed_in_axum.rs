@@ -1,6 +1,6 @@
 //! An axum server that is also a mesh service. It turns HTTP requests into events and tool calls.
 //!
-//! Start `nats-server -js` or RabbitMQ, and run
+//! Start a broker as `docs/guides/standalone.md` shows, and run
 //! `MESH_URL=nats://localhost:4222 cargo run -p mesh-examples --example embed_in_axum`.
 #![expect(clippy::print_stderr, reason = "`MESH_PRINT_MANIFEST=1` uses standard output")]
 

@@ -1,6 +1,6 @@
 //! Two services on a stock broker: `shop` places an order, and `stock` reserves it.
 //!
-//! Start `nats-server -js` or RabbitMQ, and run
+//! Start a broker as `docs/guides/standalone.md` shows, and run
 //! `MESH_URL=nats://localhost:4222 cargo run -p mesh-examples --example quickstart`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 

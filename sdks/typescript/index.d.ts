@@ -184,7 +184,7 @@ export interface DeadLetter {
   /** The event's full name, such as `shop.order.placed`. */
   name: string;
   data: unknown;
-  /** `undecodable`, `rejected` or `max-attempts`. */
+  /** `undecodable`, `rejected`, `max-attempts` or `conflict`. */
   reason: string;
   error: string;
 }
@@ -324,8 +324,8 @@ export interface Broker {
 
 export interface PublishOptions {
   /**
-   * The event's ID. Consumers skip an event whose name and ID they have handled, so it must be unique
-   * among the events of one name. Default: derived or random.
+   * The event's ID. It must be unique among the events of one name. Consumers skip a repeat, and
+   * dead-letter a different event with a used ID as a `conflict`. Default: derived or random.
    */
   id?: string;
   /** The version of the data's schema. */
@@ -344,7 +344,8 @@ export interface Published {
 export interface SubscribeOptions {
   /**
    * A JSON pointer to the ordering key, such as `/customer/id`. Events with the same key are handled
-   * one at a time, in order. The manifest must have `ordered = true` under `[delivery]`.
+   * one at a time, in order, and one without it is `undecodable`. The manifest must have
+   * `ordered = true` under `[delivery]`.
    */
   orderedBy?: string;
 }
@@ -375,7 +376,7 @@ export interface CloseOptions {
 export type MessageHeaders = Readonly<Record<string, string>>;
 
 /**
- * The cause and the W3C trace context that a handler's publishes and requests inherit. `null` removes
+ * The cause and the W3C trace context that a handler's publishes and requests inherit until it ends. `null` removes
  * an inherited value, but not a tracer's `traceparent`. An invalid one is refused, so percent-encode
  * the values in `baggage`.
  */

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mesh_core::event::EventId;
 use mesh_core::port::{Clock as _, Connection};
-use mesh_core::store::{DedupKey, DedupStore as _, RunKey, RunOutcome};
+use mesh_core::store::{DedupKey, DedupStore as _, Fingerprint, RunKey, RunOutcome};
 use mesh_core::time::Timestamp;
 use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::memory::InMemoryMesh;
@@ -38,7 +38,8 @@ pub(crate) async fn fill_store(file: &Path) -> Result {
             name: "placed".parse()?,
             event: EventId::v7(Timestamp::from_millis(millis), rand::random()),
         };
-        Ok(store.finish(&RunKey { key, replay: None }, RunOutcome::Succeeded).await?)
+        let outcome = RunOutcome::Succeeded(Fingerprint::from_bits(i64::MAX));
+        Ok(store.finish(&RunKey { key, replay: None }, outcome).await?)
     };
     let now = SystemClock::new().now().as_millis();
     let times = now - i64::try_from(options.dedup.capacity)?..now;

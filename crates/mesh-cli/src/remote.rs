@@ -55,18 +55,22 @@ impl SourceArgs {
 
     /// Returns the option that selects `bus` in any directory, quoted for a POSIX shell.
     pub(crate) fn to_shell_words(&self, bus: &Bus) -> String {
-        let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
         match (bus, &self.url.url) {
             (Bus::Managed(project), _) => {
                 let file = project.mesh_file();
                 let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
-                format!("--mesh {}", quote(&file.to_string_lossy()))
+                format!("--mesh {}", shell_quote(&file.to_string_lossy()))
             }
             // A URL with a login must not be shown.
-            (_, Some(url)) if !url.contains(['@', '?']) => format!("--url {}", quote(url)),
+            (_, Some(url)) if !url.contains(['@', '?']) => format!("--url {}", shell_quote(url)),
             _ => r#"--url "$MESH_URL""#.to_owned(),
         }
     }
+}
+
+/// Returns `text` as one word of a POSIX shell.
+pub(crate) fn shell_quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// The controller of a mesh. The first query connects, so a console can start during an outage.

@@ -1,6 +1,32 @@
-//! Safe display of untrusted text.
+//! Reading and safely displaying untrusted text.
 
 use std::fmt;
+
+/// The error of [`decode`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the text is not UTF-8; save it with that encoding")]
+pub struct NotUtf8;
+
+impl From<NotUtf8> for std::io::Error {
+    fn from(error: NotUtf8) -> Self {
+        Self::new(std::io::ErrorKind::InvalidData, error)
+    }
+}
+
+/// Returns the text of a user's file, without the byte order mark that Windows tools write.
+///
+/// ```
+/// use mesh_core::text::{NotUtf8, decode};
+///
+/// assert_eq!(decode(b"\xef\xbb\xbf{}"), Ok("{}"));
+/// assert_eq!(decode(b"\xff\xfe{\0}\0"), Err(NotUtf8));
+/// ```
+///
+/// # Errors
+/// Fails for any encoding but UTF-8.
+pub fn decode(bytes: &[u8]) -> Result<&str, NotUtf8> {
+    str::from_utf8(bytes).map(|text| text.trim_start_matches('\u{feff}')).map_err(|_| NotUtf8)
+}
 
 /// Displays text with terminal control characters and line breaks escaped.
 ///

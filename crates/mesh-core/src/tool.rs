@@ -69,9 +69,9 @@ impl fmt::Display for ToolRef {
 pub mod codes {
     /// The input could not be decoded.
     pub const BAD_REQUEST: &str = "MESH.BAD_REQUEST";
-    /// The handler panicked.
+    /// The handler panicked. The message is a reference to the tool's log.
     pub const PANICKED: &str = "MESH.HANDLER_PANICKED";
-    /// The handler failed without an error code.
+    /// The handler failed without an error code. The message is a reference to the tool's log.
     pub const FAILED: &str = "MESH.HANDLER_FAILED";
     /// The caller's timeout expired before the handler started, or cancelled the handler.
     pub const TIMED_OUT: &str = "MESH.TIMED_OUT";

@@ -106,6 +106,8 @@ pub enum Change {
         consumer: ConsumerRef,
         /// The number of events that are discarded with it.
         backlog: u64,
+        /// The number of its dead letters, if they were counted. They stay, but cannot be replayed.
+        dead_letters: Option<u64>,
     },
     /// A grant, an enrolment or a module's process ends, or stored events are left behind or lose their order.
     Withdraw {

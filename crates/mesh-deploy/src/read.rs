@@ -43,3 +43,12 @@ pub fn open(path: &Path) -> io::Result<File> {
     fcntl_setfl(&file, fcntl_getfl(&file)? - OFlags::NONBLOCK)?;
     Ok(file)
 }
+
+/// Reads a user's text file of at most `max_bytes`.
+pub(crate) fn text(path: &Path, max_bytes: usize) -> io::Result<String> {
+    let bytes = regular(path, max_bytes)?;
+    if bytes.len() > max_bytes {
+        return Err(io::Error::other(format!("file is larger than {max_bytes} bytes")));
+    }
+    Ok(mesh_core::text::decode(&bytes)?.to_owned())
+}

@@ -321,7 +321,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
     tls.expect_keys(&[], &["cert", "key"]);
 
     let default = Bus::default();
-    let events = read_events(&table.get("events"));
+    let events = read_events(&table.get("events"), &table.get("limits").get("file_store"));
     let has = |key| table.get(key).value.is_some();
     let mut bus = Bus {
         name: table.get("name").convert(parse_server_name).unwrap_or(default.name),
@@ -345,7 +345,7 @@ pub(super) fn read_bus(table: &Field<'_>) -> Bus {
         store_dir: table.get("store_dir").convert(ConfigText::read).unwrap_or(default.store_dir),
         sync_interval: table.get("sync_interval").convert(parse_sync_interval).unwrap_or_default(),
         events,
-        limits: read_limits(&table.get("limits"), events.max_bytes),
+        limits: read_limits(&table.get("limits"), events),
         authorization_timeout: table
             .get("authorization_timeout")
             .duration(SECOND..=Duration::from_secs(120))
@@ -401,8 +401,10 @@ fn read_reply_mode(table: &Field<'_>) -> Option<ReplyMode> {
     )
 }
 
-fn read_events(table: &Field<'_>) -> EventLimits {
-    table.expect_keys(&[], &["max_bytes", "max_age", "max_messages_per_subject", "batches"]);
+fn read_events(table: &Field<'_>, file_store: &Field<'_>) -> EventLimits {
+    let keys =
+        ["max_bytes", "max_age", "max_messages_per_subject", "max_dead_letter_bytes", "batches"];
+    table.expect_keys(&[], &keys);
     let mut limits = EventLimits::default();
     limits.max_bytes = table
         .get("max_bytes")
@@ -415,10 +417,24 @@ fn read_events(table: &Field<'_>) -> EventLimits {
         .integer(1..=i64::MAX)
         .unwrap_or(limits.max_messages_per_subject);
     limits.batches = table.get("batches").bool().unwrap_or(limits.batches);
+
+    // By default, the dead letters take no more than the other streams leave of `file_store`.
+    let default = limits.max_dead_letter_bytes;
+    let available = file_store.peek_integer().unwrap_or(i64::MAX);
+    let left = available.unsigned_abs().saturating_sub(reserved_bytes(limits) - default);
+    limits.max_dead_letter_bytes = table
+        .get("max_dead_letter_bytes")
+        .integer(EventLimits::MIN_BYTES.cast_signed()..=MAX_EVENTS_BYTES)
+        .unwrap_or(left.clamp(EventLimits::MIN_BYTES, default));
     limits
 }
 
-fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {
+/// The server reserves the maximum size of every stream.
+fn reserved_bytes(events: EventLimits) -> u64 {
+    Topology::new().with_event_limits(events).streams().iter().map(|stream| stream.max_bytes).sum()
+}
+
+fn read_limits(table: &Field<'_>, events: EventLimits) -> ServerLimits {
     table.expect_keys(
         &[],
         &[
@@ -442,9 +458,7 @@ fn read_limits(table: &Field<'_>, events_bytes: u64) -> ServerLimits {
         pair("connections", default.connections, default.edge_connections);
     let (subscriptions, edge_subscriptions) =
         pair("subscriptions", default.subscriptions, default.edge_subscriptions);
-    // The server reserves the maximum size of every stream.
-    let topology = Topology::new().with_events_max_bytes(events_bytes);
-    let reserved: u64 = topology.streams().iter().map(|stream| stream.max_bytes).sum();
+    let reserved = reserved_bytes(events);
     let file_store = table.get("file_store").integer(reserved.cast_signed()..=i64::MAX);
     ServerLimits {
         connections,

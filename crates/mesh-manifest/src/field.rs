@@ -177,6 +177,11 @@ impl<'a> Field<'a> {
         self.value?.as_str()
     }
 
+    /// Like [`peek`](Self::peek), for an integer.
+    pub(super) fn peek_integer(&self) -> Option<i64> {
+        as_i64(self.value?)
+    }
+
     /// Converts a string.
     pub(super) fn convert<T>(
         &self,

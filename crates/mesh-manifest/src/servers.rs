@@ -1,7 +1,6 @@
 //! The `[[bus.servers]]` tables of a mesh file.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
 use mesh_core::credential::ServerAddress;
 use mesh_core::name::InstanceName;
@@ -9,10 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bus::{ConfigText, parse_loopback};
 use super::field::{Field, expect_unique, strings_at_key};
-use super::{Bus, DiagnosticKind, SyncInterval};
-
-/// nats-server's own default. On a cluster, replication protects confirmed messages.
-const CLUSTER_SYNC_INTERVAL: SyncInterval = SyncInterval::Every(Duration::from_secs(120));
+use super::{Bus, DiagnosticKind};
 
 /// One of the three servers of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,9 +46,6 @@ pub(super) fn read_servers(table: &Field<'_>, bus: &mut Bus) {
         }
         [_, _, _] => {
             read_cluster(&servers, bus);
-            if table.get("sync_interval").value.is_none() {
-                bus.sync_interval = CLUSTER_SYNC_INTERVAL;
-            }
             &["listen", "advertise"]
         }
         _ => return list.error(DiagnosticKind::ServerCount(servers.len())),

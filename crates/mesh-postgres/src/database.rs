@@ -13,7 +13,8 @@ use crate::{Error, Options};
 /// The version that the first migration creates. An older schema is refused, because its keys are
 /// hashes of other fields, and every handled event would look new.
 const FIRST_VERSION: i32 = 2;
-const MIGRATIONS: &[&str] = &[include_str!("../migrations/2.sql")];
+const MIGRATIONS: &[&str] =
+    &[include_str!("../migrations/2.sql"), include_str!("../migrations/3.sql")];
 
 pub(crate) const RECONNECT_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) };

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use mesh_core::event::{EventId, EventPattern};
-use mesh_core::store::DedupKey;
+use mesh_core::store::{DedupKey, Fingerprint};
 use mesh_core::subject::Filter;
 use mesh_service::{Context, Event, Failure, Handler, Result};
 use serde::Serialize;
@@ -151,13 +151,14 @@ where
             name: received.name.clone(),
             event: received.event.id().clone(),
         });
+        let fingerprint = Fingerprint::of(&received.event);
 
         // Without the store's lock, other processes take over the event and end this transaction.
         let mut connected = database.store.shared.connected.subscribe();
         let result = tokio::select! {
             biased;
             _ = connected.changed() => Err(unavailable("the connection was lost")),
-            result = self.transact(database, &key, context, event) => result,
+            result = self.transact(database, &key, fingerprint, context, event) => result,
         };
         result.inspect(|()| database.store.mark_recorded(&key))
     }
@@ -168,6 +169,7 @@ impl<H> Inbox<H> {
         &self,
         database: &Database,
         key: &Digest,
+        fingerprint: Fingerprint,
         context: Context<S>,
         event: E,
     ) -> Result
@@ -181,9 +183,9 @@ impl<H> Inbox<H> {
         let Transaction { mut lease, events, .. } = tx;
 
         let recorded = match result {
-            Ok(()) => {
-                record(&mut lease.transaction, database, key, &events).await.map_err(Into::into)
-            }
+            Ok(()) => record(&mut lease.transaction, database, key, fingerprint, &events)
+                .await
+                .map_err(Into::into),
             Err(error) => Err(error),
         };
         let (error, is_connected) = match recorded {
@@ -199,8 +201,7 @@ impl<H> Inbox<H> {
                     (error.into(), is_connected)
                 }
             },
-            // Dropping the transaction rolls it back.
-            Ok(Record::Duplicate) => return Ok(()),
+            Ok(Record::Duplicate) => (overtaken(), lease.transaction.rollback().await.is_ok()),
             Err(error) => (error, lease.transaction.rollback().await.is_ok()),
         };
         if !is_connected {
@@ -210,10 +211,11 @@ impl<H> Inbox<H> {
         }
         // The commit may have succeeded after all, or the handler may have failed on the writes of
         // another replica that handled the same event.
-        let processed =
-            sqlx::query("SELECT FROM _mesh.runs WHERE key = $1 AND processed").bind(key);
-        match processed.fetch_optional(&database.pool).await.map_err(unavailable)? {
-            Some(_) => Ok(()),
+        let sql = "SELECT fingerprint FROM _mesh.runs WHERE key = $1 AND processed";
+        let processed = sqlx::query_scalar(sql).bind(key).fetch_optional(&database.pool);
+        match processed.await.map_err(unavailable)?.map(Fingerprint::from_bits) {
+            Some(recorded) if recorded.matches(fingerprint) => Ok(()),
+            Some(_) => Err(overtaken()),
             None => Err(error),
         }
     }
@@ -229,10 +231,11 @@ async fn record(
     connection: &mut PgConnection,
     database: &Database,
     key: &Digest,
+    fingerprint: Fingerprint,
     events: &[NewEvent],
 ) -> sqlx::Result<Record> {
     let sql = "SELECT _mesh.finish_inbox(
-        $1, now() + make_interval(secs => $2), $3, $4, $5, $6, $7, $8, $9, $10, $11)";
+        $1, now() + make_interval(secs => $2), $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)";
     let query = sqlx::query_scalar(sql)
         .bind(key)
         .bind(database.store.shared.retention.as_secs_f64())
@@ -244,7 +247,8 @@ async fn record(
         .bind(column(events, |event| event.context.trace.traceparent.as_deref()))
         .bind(column(events, |event| event.context.trace.tracestate.as_deref()))
         .bind(column(events, |event| event.context.trace.baggage.as_deref()))
-        .bind(column(events, |event| event.data.as_str()));
+        .bind(column(events, |event| event.data.as_str()))
+        .bind(fingerprint.to_bits());
     let is_first = query.fetch_one(connection).await?;
     Ok(if is_first { Record::First } else { Record::Duplicate })
 }
@@ -253,6 +257,11 @@ async fn record(
 fn is_caused_by_transaction(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(|error| error.code());
     code.is_some_and(|code| code.starts_with("23") || code.starts_with("40"))
+}
+
+/// Makes the SDK ask the store again, which shows whether the event is a repeat or a conflict.
+fn overtaken() -> Box<dyn std::error::Error + Send + Sync> {
+    Failure::store_unavailable("another process has handled an event with this ID").into()
 }
 
 fn unavailable(cause: impl fmt::Display) -> Box<dyn std::error::Error + Send + Sync> {

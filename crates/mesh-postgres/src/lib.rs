@@ -15,6 +15,7 @@ use std::time::Duration;
 pub use database::migrate;
 use futures_util::future::BoxFuture;
 pub use inbox::{InboxHandler, Transaction, inbox};
+use mesh_core::dead_letter::DeadLetter;
 use mesh_core::topology::EventLimits;
 use mesh_service::{Client, Extension, Service};
 pub use outbox::{Backlog, Outbox, RefusedEvent};
@@ -24,9 +25,6 @@ pub use store::PostgresStore;
 
 use crate::database::Connector;
 use crate::transactions::Transactions;
-
-/// How long the bus keeps a dead letter.
-const DEAD_LETTER_AGE: Duration = Duration::from_hours(30 * 24);
 
 /// An error from preparing the database or using the outbox.
 #[derive(thiserror::Error)]
@@ -70,7 +68,8 @@ impl fmt::Debug for Error {
 #[derive(Clone)]
 pub struct Options {
     /// How long the bus keeps an event: `max_age` in the mesh file. Handled events are remembered
-    /// for twice this time plus 30 days, which covers an event, its dead letter and its replay.
+    /// for twice this time plus 30 days, which covers an event, its dead letter for as long as it can be
+    /// replayed without a flag, and its replay.
     /// Default and maximum: 90 days.
     pub max_event_age: Duration,
     /// Where the store and the relay open their two connections, which hold session locks and so
@@ -80,7 +79,7 @@ pub struct Options {
 
 impl Options {
     fn retention(&self) -> Duration {
-        self.max_event_age.min(EventLimits::MAX_AGE) * 2 + DEAD_LETTER_AGE
+        self.max_event_age.min(EventLimits::MAX_AGE) * 2 + DeadLetter::SAFE_REPLAY_AGE
     }
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
-    StoreErrorKind,
+    DedupKey, DedupStatus, DedupStore, Fingerprint, RunFailure, RunHistory, RunKey, RunOutcome,
+    StoreError, StoreErrorKind,
 };
 use mesh_core::time::Timestamp;
 use parking_lot::Mutex;
@@ -88,7 +88,7 @@ struct Call {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     Begin,
-    Succeed,
+    Succeed(Fingerprint),
     Fail,
     Cancel,
     Stop,
@@ -98,11 +98,15 @@ impl Action {
     fn as_str(self) -> &'static str {
         match self {
             Self::Begin => "begin",
-            Self::Succeed => "succeed",
+            Self::Succeed(_) => "succeed",
             Self::Fail => "fail",
             Self::Cancel => "cancel",
             Self::Stop => "stop",
         }
+    }
+
+    fn fingerprint(self) -> Option<Fingerprint> {
+        if let Self::Succeed(fingerprint) = self { Some(fingerprint) } else { None }
     }
 }
 
@@ -158,11 +162,11 @@ impl PostgresStore {
         history: RunHistory,
     ) -> Result<DedupStatus, StoreError> {
         let event = digest(&key.key);
-        if action == Action::Succeed {
+        if let Some(fingerprint) = action.fingerprint() {
             let mut started = self.shared.started.lock();
             if started.get(&event).is_some_and(|started| started.is_recorded) {
                 started.remove(&event);
-                return Ok(DedupStatus::Processed);
+                return Ok(DedupStatus::Processed(fingerprint));
             }
         }
         let unavailable =
@@ -185,7 +189,7 @@ impl DedupStore for PostgresStore {
 
     async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
         let (action, last_failure) = match outcome {
-            RunOutcome::Succeeded => (Action::Succeed, None),
+            RunOutcome::Succeeded(fingerprint) => (Action::Succeed(fingerprint), None),
             RunOutcome::Failed(failure) => (Action::Fail, Some(failure)),
             RunOutcome::Cancelled => (Action::Cancel, None),
         };
@@ -292,13 +296,14 @@ impl Session {
 
         // Only outcomes wait for the disk. If the server loses a start, it forgets one interruption.
         let sql =
-            "SELECT status, _failures, _interruptions, _cancelled, _error, _retry_at, _delay_ms
-            FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14)
-                WITH ORDINALITY AS call (action, event, run, is_started, a, b, c, d, e, f, index),
-            _mesh.update_run(
+            "SELECT status, _failures, _interruptions, _cancelled, _error, _retry_at, _delay_ms,
+                _fingerprint
+            FROM unnest($5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)
+                WITH ORDINALITY AS call (action, event, run, is_started, a, b, c, d, e, f, g, index),
+            _mesh.update_fingerprinted_run(
                 $1, now() + make_interval(secs => $2),
                 CASE WHEN $3 THEN CASE WHEN $4 THEN now() ELSE pg_postmaster_start_time() END END,
-                action, event, run, is_started, a, b, c, d, e, f)
+                action, event, run, is_started, a, b, c, d, e, f, g)
             WHERE (SELECT CASE WHEN 'begin' = ALL ($5)
                 THEN set_config('synchronous_commit', 'off', true) = 'off' ELSE true END)
             ORDER BY index";
@@ -316,7 +321,8 @@ impl Session {
             .bind(column(&batch, |call| call.history.cancelled))
             .bind(column(&failures, |failure| failure.map(|it| it.error.as_bytes())))
             .bind(column(&failures, |failure| (*failure)?.retry_at.map(Timestamp::as_millis)))
-            .bind(column(&failures, |failure| failure.map_or(0, |it| it.delay_ms.cast_signed())));
+            .bind(column(&failures, |failure| failure.map_or(0, |it| it.delay_ms.cast_signed())))
+            .bind(column(&batch, |call| call.action.fingerprint().map_or(0, Fingerprint::to_bits)));
         let replies = with_timeout(query.fetch_all(&mut self.connection)).await?;
 
         let mut started = self.shared.started.lock();
@@ -327,7 +333,7 @@ impl Session {
                     started.insert(call.event, Started { run: call.run, is_recorded: false });
                 }
                 Action::Begin | Action::Stop => {}
-                Action::Succeed | Action::Fail | Action::Cancel => {
+                Action::Succeed(_) | Action::Fail | Action::Cancel => {
                     started.remove(&call.event);
                 }
             }
@@ -357,13 +363,14 @@ impl Session {
     }
 }
 
-/// The result of `_mesh.update_run`.
-type Reply = (String, i32, i32, bool, Option<Vec<u8>>, Option<i64>, i32);
+/// The result of `_mesh.update_fingerprinted_run`.
+type Reply = (String, i32, i32, bool, Option<Vec<u8>>, Option<i64>, i32, i64);
 
 fn to_status(reply: Reply) -> DedupStatus {
-    let (status, failures, interruptions, cancelled, error, retry_at, delay_ms) = reply;
+    let (status, failures, interruptions, cancelled, error, retry_at, delay_ms, fingerprint) =
+        reply;
     match status.as_str() {
-        "processed" => DedupStatus::Processed,
+        "processed" => DedupStatus::Processed(Fingerprint::from_bits(fingerprint)),
         "running" => DedupStatus::Running,
         "changed" => DedupStatus::Changed(RunHistory {
             failures: failures.cast_unsigned(),

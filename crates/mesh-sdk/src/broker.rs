@@ -23,7 +23,7 @@ use crate::observe::{HandlerWrapper, Observer, Propagator, describe_metrics, ope
 use crate::ready::ReadySignal;
 use crate::scope::{Full, Has, Scope};
 use crate::serve::ServedTools;
-use crate::settings::Settings;
+use crate::settings::{ErrorText, Settings};
 use crate::timeout::TIMEOUT_MARGIN;
 use crate::worker::{ShutdownReport, Status, Worker};
 
@@ -128,6 +128,7 @@ impl Broker {
                 delivery: DeliverySettings::default(),
                 concurrency: Self::DEFAULT_CONCURRENCY,
                 publish_timeout: port::DEFAULT_TIMEOUT,
+                tool_errors: ErrorText::OnlyInLog,
             },
             consumes: Ok(Vec::new()),
             retry: None,
@@ -373,6 +374,14 @@ impl BrokerBuilder {
     #[must_use]
     pub fn wrap_handlers(mut self, wrapper: HandlerWrapper) -> Self {
         self.handler_wrapper = Some(wrapper);
+        self
+    }
+
+    /// Lets a test read the text of a tool's unexpected failure. Not part of the public API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reveal_tool_errors(mut self) -> Self {
+        self.settings.tool_errors = ErrorText::SentToCaller;
         self
     }
 

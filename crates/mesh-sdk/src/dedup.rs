@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use mesh_core::event::EventId;
 use mesh_core::port::Clock;
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunHistory, RunKey, RunOutcome, StoreError,
+    DedupKey, DedupStatus, DedupStore, Fingerprint, RunHistory, RunKey, RunOutcome, StoreError,
 };
 use parking_lot::Mutex;
 
@@ -24,7 +24,7 @@ pub struct MemoryDedupStore(Mutex<Entries>);
 
 /// Separate maps keep heavy traffic from evicting the failure counts.
 struct Entries {
-    processed: Cache<DedupKey, ()>,
+    processed: Cache<DedupKey, Fingerprint>,
     histories: Cache<RunKey, RunHistory>,
     hasher: RandomState,
 }
@@ -82,8 +82,8 @@ impl DedupStore for MemoryDedupStore {
     async fn begin(&self, run: &RunKey, expected: &RunHistory) -> Result<DedupStatus, StoreError> {
         let entries = self.0.lock();
         let run = &entries.shorten(run);
-        if entries.processed.get(&run.key).is_some() {
-            return Ok(DedupStatus::Processed);
+        if let Some(fingerprint) = entries.processed.get(&run.key) {
+            return Ok(DedupStatus::Processed(*fingerprint));
         }
         let history = entries.histories.get(run).cloned().unwrap_or_default();
         Ok(if history == *expected { DedupStatus::Started } else { DedupStatus::Changed(history) })
@@ -97,13 +97,13 @@ impl DedupStore for MemoryDedupStore {
         let mut entries = self.0.lock();
         let run = &entries.shorten(run);
         let history = entries.histories.get(run).cloned().unwrap_or_default();
+        if let Some(fingerprint) = outcome.fingerprint() {
+            entries.processed.insert(run.key.clone(), fingerprint);
+        }
         match history.after(outcome) {
             Some(history) => entries.histories.insert(run.clone(), history),
             // A success ends the history.
-            None => {
-                entries.histories.remove(run);
-                entries.processed.insert(run.key.clone(), ());
-            }
+            None => entries.histories.remove(run),
         }
         Ok(())
     }

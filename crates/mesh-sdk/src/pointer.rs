@@ -1,6 +1,7 @@
 //! Selects an ordering key from the data of an event.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::str::FromStr;
 
 use mesh_core::json::{JsonText, from_slice};
@@ -36,7 +37,20 @@ impl FromStr for JsonPointer {
     }
 }
 
+impl fmt::Display for JsonPointer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let escape = |token: &String| token.replace('~', "~0").replace('/', "~1");
+        self.tokens.iter().try_for_each(|token| write!(f, "/{}", escape(token)))
+    }
+}
+
 impl JsonPointer {
+    /// Returns the names and indexes of the path, without their escapes.
+    #[must_use]
+    pub fn tokens(&self) -> &[String] {
+        &self.tokens
+    }
+
     /// Returns the selected value as its author wrote it.
     #[must_use]
     pub fn select<'a>(&self, root: &'a RawValue) -> Option<&'a RawValue> {
@@ -83,10 +97,13 @@ mod tests {
             ("/id", r#" {"\u0069d": "\u0037"}"#, Some("7")),
             ("/a~1b/1/~01", r#"{"a/b": [0, {"~1": true}]}"#, Some("true")),
             ("", r#"{"b": 1, "a": 2}"#, Some(r#"{"a":2,"b":1}"#)),
+            ("/id", r#"{"id": null}"#, Some("null")),
             ("/id", "{}", None),
             ("/id/0", r#"{"id": "text"}"#, None),
         ] {
-            let key = pointer.parse::<JsonPointer>().unwrap().key(&JsonText::new(data).unwrap());
+            let parsed = pointer.parse::<JsonPointer>().unwrap();
+            assert_eq!(parsed.to_string(), pointer);
+            let key = parsed.key(&JsonText::new(data).unwrap());
             assert_eq!(key.as_deref(), expected, "{pointer} in {data}");
         }
         for invalid in ["id", "/a~", "/a~2"] {

@@ -45,7 +45,8 @@ impl OutgoingEvent {
     ///
     /// Use this for an outbox: if the same ID is published again, for example after a crash, the
     /// broker stores both copies and each consumer handles one. The ID must be unique among the
-    /// module's events of this name, on all nodes.
+    /// module's events of this name, on all nodes. A different event with a used ID becomes a
+    /// `conflict` dead letter.
     ///
     /// ```
     /// use mesh_sdk::OutgoingEvent;

@@ -20,6 +20,7 @@ use mesh_core::port::{
 };
 use mesh_core::provision::is_reserved_tool;
 use mesh_core::subject::{Filter, Subject};
+use mesh_core::text::Printable;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_core::topology::MeshSubject;
 use mesh_transport_util::flood_limit;
@@ -34,6 +35,7 @@ use crate::error::HandleError;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer, operation_span, record_error};
 use crate::ready::ToolSignal;
 use crate::scope::{Has, Tools};
+use crate::settings::ErrorText;
 use crate::timeout::{DEFAULT_TIMEOUT, with_timeout};
 use crate::worker::{Outcome, Slot, Source, Status, SubscriptionState, Worker};
 
@@ -77,6 +79,9 @@ impl<S: Has<Tools>> Broker<S> {
     /// The handler's output is the reply. A [`ToolFailure`], a panic, or output that is too large or
     /// not JSON is sent as a failure. The handler must validate its input: the manifest's `input`,
     /// `output` and `timeout` are not enforced.
+    ///
+    /// The codes [`codes::FAILED`] and [`codes::PANICKED`] mark an unexpected failure. Its text may
+    /// contain a secret, so it is logged with a reference, and the caller gets only that.
     ///
     /// A call without a valid reply address is dropped. A call that expires before a handler is free
     /// gets a timeout failure and is counted in
@@ -154,7 +159,14 @@ impl<S: Has<Tools>> Broker<S> {
         let labels = self.0.observer.labels.destination(&subject);
         let tool = subject.tokens().last().unwrap_or_default();
         let signal = self.0.ready_signal.lock().as_ref().and_then(|it| it.tool_signal(tool));
+        // A provider replies only to the controller, and hides the text of a panic itself.
+        let error_text = if is_reserved_tool(tool) {
+            ErrorText::SentToCaller
+        } else {
+            self.0.settings.tool_errors
+        };
         let server = Arc::new(Server {
+            error_text,
             signal: signal.map(Mutex::new),
             subject,
             handler,
@@ -202,6 +214,7 @@ struct Server {
     signal: Option<Mutex<ToolSignal>>,
     subject: Subject,
     handler: ToolHandler,
+    error_text: ErrorText,
     clock: Arc<dyn Clock>,
     max_payload: usize,
     scoped_replies: bool,
@@ -301,7 +314,21 @@ impl Server {
                 ToolCall { input, caller, timeout, extra, context: HandlerContext::current() };
             self.observer.wrap_handler((self.handler)(call)).await
         };
-        self.observer.process(span, &self.process_labels, context, call).await
+        let result = self.observer.process(span, &self.process_labels, context, call).await;
+        result.map_err(|failure| self.for_caller(failure))
+    }
+
+    /// Replaces the text of an unexpected failure with a reference to it in the log.
+    fn for_caller(&self, failure: ToolFailure) -> ToolFailure {
+        let is_unexpected = [codes::FAILED, codes::PANICKED].contains(&failure.code.as_str());
+        if !is_unexpected || self.error_text == ErrorText::SentToCaller {
+            return failure;
+        }
+        let reference = self.observer.event_id(self.clock.now());
+        tracing::error!(tool = %self.subject, %reference, error = %Printable(&failure.message),
+            "handler failed");
+        let message = format!("an unexpected error; search the tool's log for {reference}");
+        ToolFailure::new(failure.code, message)
     }
 
     /// Returns the remainder of the caller's timeout, or a failure if it has expired.

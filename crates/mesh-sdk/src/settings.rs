@@ -14,4 +14,12 @@ pub(crate) struct Settings {
     pub(crate) delivery: DeliverySettings,
     pub(crate) concurrency: usize,
     pub(crate) publish_timeout: Duration,
+    pub(crate) tool_errors: ErrorText,
+}
+
+/// Who sees the text of a tool's unexpected failure, which may contain a secret.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorText {
+    OnlyInLog,
+    SentToCaller,
 }

@@ -3,6 +3,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use mesh_core::port::Reason;
 use mesh_core::subject::{Filter, Subject, SubjectError};
 
 use crate::error::SubscribeError;
@@ -12,8 +13,8 @@ use crate::pointer::JsonPointer;
 pub(crate) type Callback =
     Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
 
-/// Computes the ordering key of an event.
-pub(crate) type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> String + Send + Sync>;
+/// Computes the ordering key of an event, or the reason why it has none.
+pub(crate) type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> Result<String, Reason> + Send + Sync>;
 
 /// The pattern and ordering of a subscription.
 ///
@@ -57,12 +58,13 @@ impl SubscribeOptions {
         F: Fn(&ReceivedEvent) -> K + Send + Sync + 'static,
         K: ToString,
     {
-        self.key_fn = Some(Arc::new(move |event| key(event).to_string()));
+        self.key_fn = Some(Arc::new(move |event| Ok(key(event).to_string())));
         self
     }
 
     /// Like [`ordered_by`](Self::ordered_by), with a value in the event's data as the key. `7`, `7.0`
-    /// and `"7"` are the same key. All events that lack the value share one key.
+    /// and `"7"` are the same key, and `null` is a key too. An event that lacks the value has no place in
+    /// the order, so it becomes an `undecodable` dead letter.
     ///
     /// ```
     /// # use mesh_sdk::SubscribeOptions;
@@ -70,8 +72,12 @@ impl SubscribeOptions {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     #[must_use]
-    pub fn ordered_by_pointer(self, pointer: JsonPointer) -> Self {
-        self.ordered_by(move |received| pointer.key(received.event.data()).unwrap_or_default())
+    pub fn ordered_by_pointer(mut self, pointer: JsonPointer) -> Self {
+        self.key_fn = Some(Arc::new(move |received| {
+            let missing = || Reason::undecodable(format!("data: no ordering key at {pointer}"));
+            pointer.key(received.event.data()).ok_or_else(missing)
+        }));
+        self
     }
 }
 

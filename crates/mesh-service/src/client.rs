@@ -61,8 +61,8 @@ impl Client {
     }
 
     /// Like [`publish`](Self::publish), with an ID that makes it safe to repeat. Each consumer
-    /// handles the first event with this name and ID, and skips later ones for as long as its
-    /// deduplication store remembers it, even if their payloads differ.
+    /// handles the first event with this name and ID, and skips repeats for as long as its
+    /// deduplication store remembers it. One with another payload becomes a `conflict` dead letter.
     ///
     /// Take the ID from the operation, such as an order's number or a request's idempotency key.
     ///

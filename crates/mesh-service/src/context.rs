@@ -1,7 +1,8 @@
 //! What a handler receives besides its payload.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 
 use mesh_sdk::{HandlerContext, Published, ReceivedEvent, ToolCall};
 use serde::Serialize;
@@ -47,6 +48,17 @@ pub(crate) struct Run {
     pub(crate) request: Request,
     /// `None` for a tool call, which is never retried.
     ids: Option<EventIds>,
+    has_ended: AtomicBool,
+    late_use: Once,
+}
+
+/// Ends a run when it is dropped, which also happens if the handler panics or is cancelled.
+pub(crate) struct Running(pub(crate) Arc<Run>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.has_ended.store(true, Ordering::Relaxed);
+    }
 }
 
 /// What distinguishes an event from others of its name that one run publishes.
@@ -61,22 +73,35 @@ impl Run {
             Message::Event(cause) => Some(EventIds::new(request.name, cause)),
             Message::Call(_) => None,
         };
-        Arc::new(Self { client, request, ids })
+        Arc::new(Self { client, request, ids, has_ended: false.into(), late_use: Once::new() })
     }
 
-    /// Returns the cause and the trace, which a [`Context`] keeps when it moves to another task.
-    fn handler_context(&self) -> HandlerContext {
-        match &self.request.message {
+    /// Returns the cause and the trace, which a [`Context`] keeps when it moves to another task. A task
+    /// that outlives the handler may be working for other events, so it gets `None`.
+    fn handler_context(&self) -> Option<HandlerContext> {
+        if self.has_ended.load(Ordering::Relaxed) {
+            self.late_use.call_once(|| {
+                tracing::error!(
+                    handler = self.request.name,
+                    "a `Context` is used after its handler has ended, so the message has neither its \
+                     cause nor its baggage; finish the work in the handler, or pass the event's \
+                     `context` to `OutgoingEvent::context` or `ToolRequest::context`"
+                );
+            });
+            return None;
+        }
+        Some(match &self.request.message {
             Message::Event(event) => event.context.clone(),
             Message::Call(call) => call.context.clone(),
-        }
+        })
     }
 
     async fn publish<E>(&self, event: &E, identity: Identity<'_>) -> Result<Published, Error>
     where
         E: Event + Serialize,
     {
-        let outgoing = self.client.outgoing::<E>()?.context(self.handler_context());
+        let Some(context) = self.handler_context() else { return self.client.publish(event).await };
+        let outgoing = self.client.outgoing::<E>()?.context(context);
         // A retry of the handler derives the same ID, so consumers skip the event as a duplicate.
         let outgoing = match (&self.ids, identity) {
             (Some(ids), Identity::Payload) => outgoing.id(ids.for_payload(E::NAME, event)?),
@@ -89,7 +114,8 @@ impl Run {
 
 /// The first argument of a handler. `S` is the [shared state](crate::Service::with_state).
 ///
-/// Clones are cheap and belong to the same run of the handler.
+/// Clones are cheap and belong to the same run of the handler. Once that has ended, they send like the
+/// service's [`Client`], without the run's cause and baggage, and log an error.
 pub struct Context<S = ()> {
     pub(crate) state: Arc<S>,
     pub(crate) run: Arc<Run>,
@@ -179,7 +205,10 @@ impl<S: Send + Sync> Context<S> {
     where
         T: Tool<Output: DeserializeOwned> + Serialize,
     {
-        let request = self.run.client.request::<T>()?.context(self.run.handler_context());
+        let Some(context) = self.run.handler_context() else {
+            return self.client().call(input).await;
+        };
+        let request = self.run.client.request::<T>()?.context(context);
         Ok(self.run.client.broker().request(request, input).await?)
     }
 

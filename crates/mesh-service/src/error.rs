@@ -4,7 +4,7 @@ use std::time::Duration;
 use std::{fmt, io, iter};
 
 use mesh_core::port::{ErrorKind, TransportError};
-use mesh_core::text::{Printable, error_chain};
+use mesh_core::text::error_chain;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_manifest::Diagnostics;
 use mesh_sdk::provision::{OpenProvisionsError, ProvideError};
@@ -148,8 +148,8 @@ fn describe(diagnostics: &Diagnostics) -> String {
 /// An error with which a handler chooses what happens next.
 ///
 /// Any other error retries an event with backoff, or fails a call with the code
-/// `MESH.HANDLER_FAILED` and the error's message. A `Failure` keeps its effect inside an
-/// `anyhow::Error`, and as the source of another error.
+/// `MESH.HANDLER_FAILED` and a reference to the error in the log. A `Failure` keeps its effect
+/// inside an `anyhow::Error`, and as the source of another error.
 ///
 /// ```
 /// use mesh_service::{Failure, Result};
@@ -226,13 +226,9 @@ pub(crate) fn to_handler_error(error: &BoxError) -> HandlerError {
     }
 }
 
-pub(crate) fn to_tool_failure(tool: &str, error: &BoxError) -> ToolFailure {
+pub(crate) fn to_tool_failure(error: &BoxError) -> ToolFailure {
     match (find_outcome(&**error), error.downcast_ref()) {
         (Some(Outcome::Reply(failure)), _) | (_, Some(failure)) => failure.clone(),
-        _ => {
-            let message = error_chain(&**error);
-            tracing::warn!(tool, error = %Printable(&message), "handler failed");
-            ToolFailure::new(codes::FAILED, message)
-        }
+        _ => ToolFailure::new(codes::FAILED, error_chain(&**error)),
     }
 }

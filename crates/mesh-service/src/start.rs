@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use mesh_core::port::{Connection, ErrorKind};
 use mesh_core::subject::Filter;
@@ -13,7 +14,7 @@ use tokio::task::JoinSet;
 use tower::{ServiceExt as _, service_fn};
 
 use crate::client::Client;
-use crate::context::{Context, Message, Request, Run};
+use crate::context::{Context, Message, Request, Run, Running};
 use crate::error::{Error, to_handler_error, to_tool_failure};
 use crate::extension::Extension;
 use crate::service::{Entry, Kind, Route, Service};
@@ -187,7 +188,7 @@ impl Service {
         let handler = move |call| {
             let message = Message::Call(Box::new(call));
             let output = route.clone().oneshot(Request { name, message });
-            async move { output.await.map_err(|error| to_tool_failure(name, &error)) }
+            async move { output.await.map_err(|error| to_tool_failure(&error)) }
         };
         Ok(client.broker().handle(self.declared.local_name(name)?, handler).await?)
     }
@@ -218,7 +219,9 @@ impl Service {
         let state = Arc::new(());
         // The run begins inside the middleware, so a layer that retries derives the same IDs again.
         let handler = service_fn(move |request| {
-            callback(Context { state: Arc::clone(&state), run: Run::new(client.clone(), request) })
+            let run = Run::new(client.clone(), request);
+            let running = Running(Arc::clone(&run));
+            callback(Context { state: Arc::clone(&state), run }).inspect(move |_| drop(running))
         });
         self.options.layers.iter().fold(Route::new(handler), |route, layer| layer(route))
     }

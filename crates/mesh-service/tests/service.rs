@@ -128,6 +128,29 @@ async fn retried_handler_does_not_duplicate_its_events() -> Result {
 }
 
 #[tokio::test]
+async fn context_that_outlives_its_handler_passes_on_no_cause() -> Result {
+    async fn record(context: Context<Arc<Mutex<Vec<bool>>>>, _: Reserved) -> Result {
+        let event = &context.request().event().unwrap().event;
+        context.state().lock().push(event.causation().is_some());
+        Ok(())
+    }
+    let (sender, mut kept) = tokio::sync::mpsc::unbounded_channel();
+    let keep = move |context: Context, _: Placed| {
+        sender.send(context.clone()).unwrap();
+        async move { Result::<()>::Ok(context.publish(&Reserved::default()).await.map(drop)?) }
+    };
+    let has_cause = Arc::default();
+    let audit = Service::new("audit").on(record).with_state(Arc::clone(&has_cause));
+    let mesh = TestMesh::run([Service::new("stock").on(keep).emits::<Reserved>(), audit]).await?;
+    mesh.publish(&Placed { id: 7 }).await?;
+    mesh.settle().await;
+    kept.recv().await.unwrap().publish(&Reserved::default()).await?;
+    mesh.settle().await;
+    assert_eq!(*has_cause.lock(), [true, false]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn ordered_handler_delays_only_the_failing_key() -> Result {
     async fn record(context: Context<Log>, order: Placed) -> Result {
         if order.id == 1 && attempt(&context) == 1 {

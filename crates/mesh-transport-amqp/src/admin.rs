@@ -14,7 +14,7 @@ use mesh_core::port::{
 };
 use mesh_core::topology::{
     AmqpArgument, AmqpExchange, AmqpQueue, ConsumerRef, ConsumerSpec, DurableQueue,
-    DurableQueueError, StreamName, Topology,
+    DurableQueueError, EventLimits, StreamName, Topology,
 };
 use mesh_transport_util::deadline;
 
@@ -35,6 +35,9 @@ const INSPECT: Operation = Operation::Inspect;
 /// The field of a mismatch on LavinMQ, which does not say what differs.
 const UNSPECIFIED: &str = "arguments";
 const UNKNOWN: &str = "another argument";
+
+/// The age limit in milliseconds of a dead-letter queue that version 0.1.0 has created.
+const FIRST_AGE_LIMIT: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// Queue arguments that come from the stream's configuration rather than the consumer's.
 const STREAM_ARGUMENTS: [&str; 4] =
@@ -106,6 +109,8 @@ impl Admin {
             if is_standalone && durable.consumer.stream == StreamName::EventsDead {
                 if create {
                     unless_unavailable(maintain_dead_letters(&session, durable).await)?;
+                } else {
+                    drift.extend(unless_unavailable(dead_letter_age(&session, durable).await)?);
                 }
                 continue;
             }
@@ -172,6 +177,8 @@ impl Administration for Admin {
         fn inspect_consumer<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
             -> Result<Option<ConsumerState>, TransportError>;
         fn awaits_lost_subscriber<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
+            -> Result<bool, TransportError>;
+        fn has_order_lock<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
             -> Result<bool, TransportError>;
         fn retire<'a, 'b>(self: &'a Admin, consumer: &'b ConsumerRef)
             -> Result<bool, TransportError>;
@@ -278,6 +285,13 @@ impl Admin {
         Ok(counts.is_some_and(|counts| counts.ready > 0 && counts.consumers > 0))
     }
 
+    async fn has_order_lock(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        let session = self.session(INSPECT).await?;
+        let locks = LockQueues::of(&consumer.amqp_queues().concat());
+        let Some(locks) = locks.filter(|_| session.endpoint.standalone) else { return Ok(false) };
+        Lock::exists(&session, INSPECT, deadline(TIMEOUT), &locks.lock).await
+    }
+
     async fn retire(&self, consumer: &ConsumerRef) -> Result<bool, TransportError> {
         let operation = Operation::Retire;
         let with_context = |error: TransportError| error.with_subject(consumer.to_string());
@@ -358,24 +372,40 @@ async fn maintain_dead_letters(
     durable: &DurableQueue,
 ) -> Result<(), TransportError> {
     if !exists(session, durable).await? {
-        let mut classic = durable.clone();
-        // LavinMQ has only one type of queue.
-        if !session.consuming.is_lavinmq() {
-            classic.arguments.remove(AmqpArgument::TYPE);
-            classic.arguments.remove(AmqpArgument::DELIVERY_LIMIT);
-        }
-        assert_queue(session, &classic).await?;
+        assert_queue(session, &as_classic(session, durable)).await?;
     }
     bind_queue(session, durable).await
 }
 
+/// Returns the age limit of a standalone bus's dead-letter queue, if it has one.
+async fn dead_letter_age(
+    session: &Arc<Session>,
+    durable: &DurableQueue,
+) -> Result<Option<Drift>, TransportError> {
+    if !exists(session, durable).await? {
+        return Ok(None);
+    }
+    let drift = assert_queue(session, &as_classic(session, durable)).await?;
+    Ok(drift.into_iter().find(|drift| drift.setting == Setting::Declared(AmqpArgument::TTL)))
+}
+
+fn as_classic(session: &Session, durable: &DurableQueue) -> DurableQueue {
+    let mut classic = durable.clone();
+    // LavinMQ has only one type of queue.
+    if !session.consuming.is_lavinmq() {
+        classic.arguments.remove(AmqpArgument::TYPE);
+        classic.arguments.remove(AmqpArgument::DELIVERY_LIMIT);
+    }
+    classic
+}
+
 /// Ignores that a queue's node is down. A service can run without the classic queues of a standalone
 /// bus, and asserts them again every few seconds.
-fn unless_unavailable(result: Result<(), TransportError>) -> Result<(), TransportError> {
+fn unless_unavailable<T: Default>(result: Result<T, TransportError>) -> Result<T, TransportError> {
     match result {
         Err(error) if error.kind() == ErrorKind::Unavailable => {
             tracing::debug!(%error, "skipped a queue of the standalone bus");
-            Ok(())
+            Ok(T::default())
         }
         result => result,
     }
@@ -489,8 +519,32 @@ async fn assert_lavinmq_queue(
             break;
         }
     }
+    let Some(mismatch) = mismatch else { return Ok(None) };
+    if queue.consumer.stream == StreamName::EventsDead
+        && has_first_age_limit(session, queue).await?
+    {
+        let field = AmqpArgument::TTL;
+        let age = Mismatch { field, current: Some(FIRST_AGE_LIMIT.to_string()), value_type: None };
+        return Ok(Some(age.to_drift(Resource::Stream(queue.consumer.stream), display(None))));
+    }
     let resource = Resource::Consumer(queue.consumer.clone());
-    Ok(mismatch.map(|it| it.to_drift(resource, "those of the mesh".to_owned())))
+    Ok(Some(mismatch.to_drift(resource, "those of the mesh".to_owned())))
+}
+
+/// Returns whether LavinMQ's dead-letter queue has the arguments that version 0.1.0 gives it.
+async fn has_first_age_limit(
+    session: &Session,
+    dead: &DurableQueue,
+) -> Result<bool, TransportError> {
+    let mut old = dead.clone();
+    old.arguments.insert(AmqpArgument::TTL, AmqpArgument::Number(FIRST_AGE_LIMIT));
+    old.arguments.insert(AmqpArgument::MAX_BYTES, AmqpArgument::Number(EventLimits::MIN_BYTES));
+    for arguments in lavinmq_arguments(&old) {
+        if declare_queue(session, &old.queue.name, &arguments).await?.is_none() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the accepted forms of a queue, starting with that of a new one. LavinMQ compares arguments

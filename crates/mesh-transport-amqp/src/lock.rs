@@ -103,6 +103,16 @@ impl Lock {
             .or_else(Attempt::from_error)
     }
 
+    pub(crate) async fn exists(
+        session: &Arc<Session>,
+        operation: Operation,
+        deadline: Instant,
+        name: &str,
+    ) -> Result<bool, TransportError> {
+        let found = Attempt::look(session, operation, deadline, name).await?;
+        Ok(!matches!(found, Some(Attempt::Missing)))
+    }
+
     /// Returns whether the lock exists, and nobody is known to hold it.
     pub(crate) async fn lacks_holder(
         session: &Arc<Session>,

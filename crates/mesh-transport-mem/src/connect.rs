@@ -547,6 +547,7 @@ impl LogAdministration for Ports {
                     consumer: Resource::Consumer(consumer.spec.reference.clone()),
                     filters: consumer.spec.filters.clone(),
                     sequence: consumer.ack_floor(),
+                    delivered: consumer.last_delivered(),
                     last_ack: None,
                     backlog: counts.backlog(),
                     in_flight: counts.in_flight.unwrap_or(0),

@@ -35,9 +35,10 @@ pub(crate) fn client_options(auth: &Auth) -> Result<ConnectOptions, TransportErr
                     cause.unwrap_or_default()
                 ))
             })?;
-            let text = String::from_utf8_lossy(&contents);
+            let text = mesh_core::text::decode(&contents)
+                .map_err(|error| invalid(format!("{}: {error}", path.display())))?;
             // The parser's error could quote the seed.
-            ConnectOptions::with_credentials(&text).map_err(|_| {
+            ConnectOptions::with_credentials(text).map_err(|_| {
                 invalid(format!("{} does not contain a user JWT and its seed", path.display()))
             })?
         }

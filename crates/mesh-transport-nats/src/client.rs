@@ -42,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) capabilities: Capabilities,
     /// The server version reported in the first session.
     pub(crate) server_version: String,
+    /// The account of the first session, if the server names it.
+    pub(crate) account: Option<String>,
     /// Whether the server of the first session is a member of a cluster.
     pub(crate) is_clustered: bool,
     /// Whether the broker is a standalone bus, whose settings no mesh file describes.
@@ -145,6 +147,7 @@ impl Handle {
                 clock: Arc::new(SystemClock::new()),
                 capabilities: Capabilities::new(limits(session.info.max_payload), capabilities),
                 server_version: crate::error::sanitize(&session.info.version),
+                account: session.account.get().cloned(),
                 is_clustered: session.info.cluster.is_some(),
                 #[cfg(feature = "admin")]
                 is_standalone: endpoint.standalone,

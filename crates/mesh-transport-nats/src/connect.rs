@@ -61,6 +61,7 @@ pub async fn connect(
     )
     .with_system("nats")
     .with_broker(format!("nats-server {}", handle.server_version))
+    .with_account(handle.account.as_deref())
     .with_streams(Arc::clone(&ports) as _)
     .with_requests(ports);
     #[cfg(feature = "admin")]

@@ -10,8 +10,8 @@ mod tests;
 use std::error::Error;
 use std::future::ready;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_nats::{
@@ -88,6 +88,14 @@ pub(crate) struct Dialer<'a> {
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) options: &'a NatsOptions,
     pub(crate) members: &'a Members,
+}
+
+/// The account of a login. The server names it in the `INFO` that follows its first `PONG`.
+pub(crate) type Account = Arc<OnceLock<String>>;
+
+fn account_in(info: &[u8]) -> Option<String> {
+    let info: serde_json::Value = serde_json::from_slice(info).ok()?;
+    info["remote_account"].as_str().map(str::to_owned)
 }
 
 /// A server that has sent its `INFO`.
@@ -204,7 +212,7 @@ impl Dialer<'_> {
         &self,
         reached: Reached,
         on_event: impl Fn(Event) + Send + Sync + 'static,
-    ) -> Result<Client, TransportError> {
+    ) -> Result<(Client, Account), TransportError> {
         let Self { endpoint, options, .. } = *self;
         let client_options = auth::client_options(&endpoint.auth)?
             .custom_inbox_prefix(format!("{}.ack", Inbox::for_principal(&endpoint.principal)))
@@ -284,7 +292,7 @@ impl Dialer<'_> {
         socket: Box<dyn Socket>,
         mut info: serde_json::Value,
         options: ConnectOptions,
-    ) -> Result<Client, TransportError> {
+    ) -> Result<(Client, Account), TransportError> {
         if info["headers"] != true {
             let detail =
                 "the server does not support headers; nats-server 2.2 or newer is required";
@@ -312,8 +320,15 @@ impl Dialer<'_> {
         let url = format!("nats://{}", listener.address().map_err(loopback_error)?);
         let options = options.name(format!("{}{}", self.endpoint.principal, listener.secret));
         let (on_error, mut read_error) = oneshot::channel();
+        let account = Account::default();
+        let announced = Arc::clone(&account);
         let relay = Relay {
-            filter: Filter::new(move |info: &[u8]| members.update(info)),
+            filter: Filter::new(move |info: &[u8]| {
+                members.update(info);
+                if let Some(name) = account_in(info) {
+                    announced.get_or_init(|| name);
+                }
+            }),
             write_timeout: self.options.ping_interval * 3,
             on_error,
         };
@@ -325,7 +340,7 @@ impl Dialer<'_> {
         };
         let connecting = async { connect_once(options, &url).await.map_err(|e| classify(&e)) };
         match tokio::try_join!(relaying, connecting) {
-            Ok(((), client)) => Ok(client),
+            Ok(((), client)) => Ok((client, account)),
             // The client sees only the end of its loopback connection.
             Err(error) if error.kind() == ErrorKind::Disconnected => {
                 Err(read_error.try_recv().map_or(error, stream_error))

@@ -174,7 +174,7 @@ impl NatsProbe {
         Box::pin(async move {
             let announced = Members::default();
             let dialer = Dialer { endpoint, options: &NatsOptions::default(), members: &announced };
-            let client = dialer.dial(dialer.reach(&server).await?, |_| {}).await?;
+            let (client, _) = dialer.dial(dialer.reach(&server).await?, |_| {}).await?;
             Ok(Self { client, inbox: Inbox::for_principal(&endpoint.principal), announced })
         })
     }

@@ -38,7 +38,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use async_nats::client::traits::Publisher;
 use async_nats::message::OutboundMessage;
@@ -53,11 +53,11 @@ use mesh_transport_util::{NatsFeature, deadline};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::coop::unconstrained;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::batch::Batcher;
 use crate::convert::is_ack_subject;
-use crate::dial::{Dialer, Reached};
+use crate::dial::{Account, Dialer, Reached};
 use crate::error::{error, publish_error, sanitize, subscribe_error};
 use crate::failover::Outages;
 use crate::jetstream::is_unclustered;
@@ -109,6 +109,9 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     /// Without `handshake_first` this arrives before the TLS handshake, so it is not authenticated.
     pub(crate) info: ServerInfo,
+    /// Known after the first barrier, if the server names it.
+    pub(crate) account: Account,
+    ping_interval: Duration,
     pub(crate) inbox: Inbox,
     pub(crate) pending: Arc<Pending>,
     pub(crate) batcher: Batcher,
@@ -150,7 +153,7 @@ impl Session {
         let events = Arc::new(Events::new(&inbox, Arc::clone(&counters)));
         let handler = Arc::clone(&events);
         let server = reached.server.clone();
-        let client = dialer.dial(reached, move |event| handler.handle(&event)).await?;
+        let (client, account) = dialer.dial(reached, move |event| handler.handle(&event)).await?;
         let mut info = client.server_info();
         let may_be_single = info.cluster.is_some() && info.connect_urls.is_empty();
         if dialer.endpoint.standalone && may_be_single {
@@ -166,6 +169,8 @@ impl Session {
             server,
             batcher: Batcher::new(&info),
             info,
+            account,
+            ping_interval: options.ping_interval,
             client: client.clone(),
             pending: Arc::clone(&events.pending),
             events: Arc::clone(&events),
@@ -571,6 +576,15 @@ impl mesh_transport_util::Session for Session {
     fn end(&self, cause: &TransportError) {
         self.pending.end(cause);
     }
+
+    fn ping_interval(&self) -> Duration {
+        self.ping_interval
+    }
+
+    async fn ping(&self, deadline: Instant) -> Result<(), TransportError> {
+        let operation = Operation::Flush;
+        with_deadline(operation, "", deadline, self.pending.barrier(operation)).await.map(drop)
+    }
 }
 
 impl Drop for Session {
@@ -730,30 +744,9 @@ impl Events {
             () = unconstrained(poll_fn(&dispatch)) => None,
             () = unconstrained(rejections) => None,
             reason = barriers => reason,
-            reason = self.lost_in_suspension(ping_interval) => Some(reason),
             _ = self.pending.ended() => return,
         };
         self.disconnect(reason);
-    }
-
-    /// Returns once the server has failed to answer promptly after this process was suspended.
-    ///
-    /// A suspended process sends no pings, so a NAT or a firewall may have forgotten its connection.
-    /// Pings would take longer to show that than a publish waits. A slow link or a frozen server does
-    /// not delay this process's timers, and so still gets the full time.
-    async fn lost_in_suspension(&self, ping_interval: Duration) -> String {
-        let limit = ping_interval / 2;
-        loop {
-            // The monotonic clock stops while the whole machine is suspended.
-            let (monotonic, wall) = (Instant::now(), SystemTime::now());
-            sleep(ping_interval / 4).await;
-            let elapsed = monotonic.elapsed().max(wall.elapsed().unwrap_or_default());
-            if elapsed > ping_interval
-                && timeout(limit, self.pending.barrier(Operation::Flush)).await.is_err()
-            {
-                return format!("no response in {limit:?} after this process was suspended");
-            }
-        }
     }
 
     /// Performs one round trip to the server. Returns `None` if the client has stopped.

@@ -22,15 +22,14 @@ from ._broker import (
     Options,
     build,
     full_name,
-    inherited_context,
     logger,
     millis,
     publish_params,
     request_params,
+    sending,
 )
 from ._errors import MeshError, TimedOutError, from_response
 from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, request_line
-from ._tracing import span
 from ._types import Context, Published
 
 if TYPE_CHECKING:
@@ -100,7 +99,7 @@ class BlockingClient:
             return _wait(
                 broker, lambda: broker.publish(event, data, id=id, schema=schema, headers=headers, context=context)
             )
-        with span("publish", full_name(self._service.name, event), context, inherited_context(None)) as trace:
+        with sending("publish", full_name(self._service.name, event), context, None) as trace:
             params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, self._call("publish", params, self._publish_timeout()))
 
@@ -116,7 +115,7 @@ class BlockingClient:
         """Calls a tool, and returns its output. See `Broker.request`."""
         if broker := self._running_broker():
             return _wait(broker, lambda: broker.request(tool, input, timeout=timeout, headers=headers, context=context))
-        with span("request", tool, context, inherited_context(None)) as trace:
+        with sending("request", tool, context, None) as trace:
             params = request_params(tool, input, timeout, headers) | trace
             return json.loads(self._call("request", params, timeout)["body"])
 

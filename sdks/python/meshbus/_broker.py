@@ -16,7 +16,7 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
 from types import FrameType
 from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack, cast
@@ -35,6 +35,10 @@ REPEATED_SIGNAL = 0.5
 
 _DELIBERATE = (Reject, Retry, ToolFailure, Undecodable)
 _YIELDS = "a handler cannot contain `yield`, because its code would never run; return a value instead"
+_LATE_USE = (
+    "%s is sent by a task that has outlived the handler for %s, so it has neither a cause nor baggage; "
+    "pass `context=event.context`, or `context={}` for none"
+)
 
 T = TypeVar("T")
 logger = logging.getLogger("meshbus")
@@ -58,10 +62,13 @@ class _Run:
 
     broker: "Broker"
     context: Context
+    name: str
+    """The handler's pattern or tool."""
     task: "asyncio.Task[object] | None" = None
     """Removed when it is done. It refers to this run, and a cycle would keep the payload in memory."""
     is_affected: bool = False
     """Whether the handler may have noticed a cancellation, and so have returned before its work was done."""
+    has_logged_late_use: bool = False
 
     def cancel(self) -> None:
         if self.task and self.task.cancel():
@@ -72,12 +79,22 @@ class _Run:
 _current_run = ContextVar[_Run | None]("current_run", default=None)
 
 
-def inherited_context(broker: "Broker | None") -> Context:
-    """Returns what a publish or a call inherits. The ID of the run means nothing to another broker's runtime."""
+def sending(
+    operation: str, name: str, context: Context | None, broker: "Broker | None"
+) -> AbstractContextManager[dict[str, Any]]:
+    """Returns the span of a publish or a call, which inherits the context of the calling handler while that runs."""
     run = _current_run.get()
     if run is None:
-        return {}
-    return run.context if run.broker is broker else cast(Context, {**run.context, "run": None})
+        return span(operation, name, context, {})
+    if run.task:
+        # The ID of the run means nothing to another broker's runtime.
+        inherited = run.context if run.broker is broker else cast(Context, {**run.context, "run": None})
+        return span(operation, name, context, inherited)
+    # A task that has outlived its handler may be working for other events. A tracer's baggage is that handler's too.
+    if context is None and not run.has_logged_late_use:
+        run.has_logged_late_use = True
+        logger.error(_LATE_USE, name, run.name)
+    return span(operation, name, context, {}, keeps_baggage=False)
 
 
 class Options(TypedDict, total=False):
@@ -208,18 +225,18 @@ class Broker:
         `data` can contain JSON values, dataclasses, pydantic models, enums, UUIDs, dates, times and decimals.
         Anything else is refused, as are NaN and a dict in which two keys have the same text.
 
-        Consumers skip an event whose name and `id` they have handled, so an `id` must be unique among the events of
-        one name. In an event handler, the default is derived from the handled event, `data`, the headers and
-        the baggage, so a retry that publishes the same causes no duplicate. Elsewhere it is random.
+        An `id` must be unique among the events of one name. Consumers skip a repeat, and dead-letter a different event
+        with a used `id` as a `conflict`. In an event handler, the default is derived from the handled event, `data`,
+        the headers and the baggage, so a retry that publishes the same causes no duplicate. Elsewhere it is random.
 
         `headers` are the sender's own, such as `x-tenant`, and a handler does not pass them on by itself. Names arrive
         in lowercase, and those of the protocol and the brokers are refused. `context` overrides the active trace, and
-        what is inherited from the running handler.
+        what is inherited from the running handler. Nothing is inherited from a handler that has ended.
 
         Raises:
             MeshError: After `timed_out`, `disconnected`, `no_quorum`, `full` or `runtime`, the event may be stored.
         """
-        with span("publish", full_name(self.module, event), context, inherited_context(self)) as trace:
+        with sending("publish", full_name(self.module, event), context, self) as trace:
             params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, await self._runtime.request("publish", params))
 
@@ -230,7 +247,8 @@ class Broker:
 
         If the handler raises an exception or times out, the event is retried with backoff and finally dead-lettered.
         `Reject` and `Retry` change that. `ordered_by` is a JSON pointer to a key: events with the same key are handled
-        one at a time, in order. It requires `ordered = true` under `[delivery]` in the manifest.
+        one at a time, in order, and one without it is `undecodable`. It requires `ordered = true` under `[delivery]` in
+        the manifest.
         """
         await self.subscribe_all([Subscription(pattern, handler, ordered_by)])
 
@@ -241,11 +259,7 @@ class Broker:
 
         Use it for overlapping patterns, because a later handler misses the events that an earlier one has handled.
         """
-        entries = [
-            {"pattern": it.pattern, "orderedBy": it.ordered_by, "handler": self._register(it.handler, it.pattern)}
-            for it in subscriptions
-        ]
-        await self._runtime.request("subscribe", {"subscriptions": entries})
+        await self._subscribe(subscriptions, {})
 
     async def request(
         self,
@@ -275,7 +289,7 @@ class Broker:
         context: Context | None = None,
     ) -> str:
         """Like `request`, but returns the output as JSON text."""
-        with span("request", tool, context, inherited_context(self)) as trace:
+        with sending("request", tool, context, self) as trace:
             params = request_params(tool, input, timeout, headers) | trace
             output: str = (await self._runtime.request("request", params))["body"]
             return output
@@ -286,7 +300,7 @@ class Broker:
             await broker.handle("count", count)
 
         The handler returns the output, or raises `ToolFailure`. It must validate its input. It is cancelled when the
-        caller's timeout expires.
+        caller's timeout expires. The text of any other exception is logged, and the caller gets only a reference to it.
         """
         index = self._register(handler, full_name(self.module, tool))
         await self._runtime.request("handle", {"tool": tool, "handler": index})
@@ -357,6 +371,15 @@ class Broker:
         self.module = result["module"]
         self._shutdown_timeout = result["shutdownTimeoutMs"] / 1000
 
+    async def _subscribe(self, subscriptions: Iterable[Subscription], schemas: Mapping[str, str]) -> None:
+        """`schemas` has the JSON Schemas of payloads by pattern, against which the runtime checks `ordered_by`."""
+        entries = [
+            {"pattern": it.pattern, "orderedBy": it.ordered_by, "handler": self._register(it.handler, it.pattern)}
+            | {"schema": schemas.get(it.pattern)}
+            for it in subscriptions
+        ]
+        await self._runtime.request("subscribe", {"subscriptions": entries})
+
     def _start_closing(self, timeout: float | None) -> asyncio.Task[None]:
         timeout = self._shutdown_timeout if timeout is None else timeout
         self._closing = self._closing or asyncio.create_task(self._close(timeout))
@@ -422,7 +445,7 @@ class Broker:
         self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
         handler, name = self._handlers[request["params"]["handler"]]
-        run = self._runs[request["id"]] = _Run(self, received.context)
+        run = self._runs[request["id"]] = _Run(self, received.context, name)
 
         async def execute() -> object:
             _current_run.set(run)

@@ -5,7 +5,7 @@ import functools
 import json
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -30,6 +30,10 @@ class _Number(float):
     def __init__(self, text: str) -> None:
         self.text = text
 
+    def __str__(self) -> str:
+        """pydantic makes a `Decimal` from this."""
+        return self.text
+
 
 def encode(value: object) -> str:
     if isinstance(value, RawJson):
@@ -44,11 +48,33 @@ def encode(value: object) -> str:
 
 
 def _dump_model(value: Any) -> str | None:
-    """Serialises a pydantic model faster than `_ENCODER` does, unless the result has a `null`, which may be a NaN."""
+    """Serialises a pydantic model. Returns None for any other value."""
     if not hasattr(value, "__pydantic_validator__"):
         return None
-    text: str = _adapter(value.__class__).dump_json(value, by_alias=True).decode()
-    return None if "null" in text else text
+    adapter = _adapter(value.__class__)
+    # Validation expects the aliases, so this lets the receiver use the same model.
+    text: str = adapter.dump_json(value, by_alias=True).decode()
+    if "null" in text or "*" in text:
+        _refuse_lost_value(adapter.dump_python(value, by_alias=True), json.loads(text))
+    return text
+
+
+_MASK = "*" * 10
+
+
+def _refuse_lost_value(original: Any, sent: object) -> None:
+    """pydantic writes NaN and infinity as `null`, and a secret as asterisks."""
+    if isinstance(sent, dict | list):
+        if isinstance(original, dict) and isinstance(sent, dict):
+            original, sent = [*original, *original.values()], [*sent, *sent.values()]
+        # The comparison is quick, and most parts of a payload are equal.
+        if isinstance(original, Collection) and original != sent:
+            for pair in zip(original, sent, strict=False):
+                _refuse_lost_value(*pair)
+    elif sent is None and isinstance(original, float) and not math.isfinite(original):
+        raise ValueError(f"JSON has no {original}")
+    elif hasattr(original, "get_secret_value") and sent in (str(original) or _MASK, _MASK):
+        raise ValueError(f"a {type(original).__name__} would be sent as asterisks; pass its `get_secret_value()`")
 
 
 def _refuse_repeated_key(members: list[tuple[str, object]]) -> None:
@@ -57,9 +83,8 @@ def _refuse_repeated_key(members: list[tuple[str, object]]) -> None:
 
 
 def _to_json(value: Any) -> object:
-    if hasattr(value, "__pydantic_validator__"):
-        # Validation expects the aliases, so this lets the receiver use the same model.
-        return _adapter(value.__class__).dump_python(value, mode="json", by_alias=True)
+    if text := _dump_model(value):
+        return json.loads(text)
     if dataclasses.is_dataclass(value) and not isinstance(value, RawJson):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     if isinstance(value, date | time):
@@ -101,7 +126,10 @@ def _converter(annotation: Any, known: dict[Any, Converter]) -> Converter:
     arguments = get_args(annotation)
     if is_pydantic(annotation):
         validate = _pydantic(annotation)
-        return lambda value, path: validate(json.dumps(value), path)
+        if not _has_decimal(_adapter_of(annotation)):
+            return lambda value, path: validate(json.dumps(value), path)
+        known.setdefault(Decimal, _scalar(*_SCALARS[Decimal]))
+        return lambda value, path: validate(_with_digits(value), path)
     if origin in (Any, object):
         return lambda value, _: value
     if origin in _SCALARS:
@@ -232,21 +260,46 @@ def is_pydantic(annotation: Any) -> bool:
     return is_constraint or hasattr(annotation, "__pydantic_validator__") or any(map(is_pydantic, get_args(annotation)))
 
 
-@functools.lru_cache(maxsize=1024)
-def _adapter(model: Any) -> Any:
+def _adapter_of(annotation: Any) -> Any:
     from pydantic import TypeAdapter
 
-    return TypeAdapter(model)
+    return TypeAdapter(annotation)
+
+
+# Not every annotation is hashable, but a model's class is.
+_adapter = functools.lru_cache(maxsize=1024)(_adapter_of)
+
+
+def _has_decimal(adapter: Any) -> bool:
+    return "'type': 'decimal'" in repr(adapter.core_schema)
+
+
+def _with_digits(value: object) -> str:
+    """Like `json.dumps`, but writes each `_Number` as it was read."""
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{json.dumps(key)}:{_with_digits(it)}" for key, it in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ",".join(map(_with_digits, value)) + "]"
+    return value.text if isinstance(value, _Number) else json.dumps(value)
+
+
+# Matches each number that a float may not hold exactly, and some text in strings.
+_LONG_NUMBER = re.compile(r'(?<![\w."])(?:[\d.]{17}|[\d.]+[eE]-?\d{3})')
 
 
 def _pydantic(annotation: Any) -> Callable[[str, str], Any]:
-    from pydantic import TypeAdapter, ValidationError
+    from pydantic import ValidationError
 
-    adapter = TypeAdapter[Any](annotation)
+    adapter = _adapter_of(annotation)
+    has_decimal = _has_decimal(adapter)
 
     def validate(text: str, path: str) -> Any:
         try:
-            return adapter.validate_json(text)
+            value = adapter.validate_json(text)
+            # pydantic's parser reads a `Decimal` through a float. It has checked the types, and this restores the digits.
+            if has_decimal and _LONG_NUMBER.search(text):
+                return adapter.validate_python(json.loads(text, parse_float=_Number), strict=False)
+            return value
         except ValidationError as error:
             first = error.errors()[0]
             field = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"])

@@ -4,6 +4,7 @@ pydantic exports its own models. The other types are those that `_payloads.py` c
 """
 
 import dataclasses
+import re
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -36,9 +37,15 @@ _SIMPLE: dict[object, Schema] = {
     time: {"type": "string", "format": "time"},
 }
 
+# The parts of pydantic's core schema that accept or produce fields under further names.
+_RESHAPING = re.compile(r"'(function-(before|wrap|plain)|computed-field|validate_by_name)'|'validation_alias': \[")
 
-def json_schema(root: Any, mode: Mode) -> Schema:
-    """Raises an exception if the type cannot be described."""
+
+def json_schema(root: Any, mode: Mode, *, is_exhaustive: bool = False) -> Schema:
+    """Raises an exception if the type cannot be described.
+
+    With `is_exhaustive`, a model that can have other fields in its JSON than in its schema is left undescribed.
+    """
     # Where each dataclass was first described, because it may contain itself.
     locations: dict[object, str] = {}
 
@@ -48,7 +55,10 @@ def json_schema(root: Any, mode: Mode) -> Schema:
         if is_pydantic(annotation):
             from pydantic import TypeAdapter
 
-            return TypeAdapter[Any](annotation).json_schema(mode=mode, ref_template=f"{location}/$defs/{{model}}")
+            adapter = TypeAdapter[Any](annotation)
+            if is_exhaustive and _RESHAPING.search(repr(adapter.core_schema)):
+                return {}
+            return adapter.json_schema(mode=mode, ref_template=f"{location}/$defs/{{model}}")
         if origin in _SIMPLE:
             return _SIMPLE[origin]
         if origin is Literal or (isinstance(origin, type) and issubclass(origin, Enum)):

@@ -84,6 +84,8 @@ class Service:
         self._delivery = dict(delivery or {})
         self._options = options
         self._subscriptions: list[Subscription] = []
+        # The JSON Schemas of the ordered handlers' payloads, by pattern.
+        self._schemas: dict[str, str] = {}
         self._tools: list[_Tool] = []
         self._broker: Broker | None = None
         self._is_in_test_mesh = False
@@ -93,11 +95,17 @@ class Service:
 
         The handler takes the data, the `Event`, or both in that order. The data is checked against the parameter's
         annotation, such as a dataclass or a pydantic model. If it differs, the event is an `undecodable` dead letter.
+        The service does not start if that type lacks the field in `ordered_by`.
         """
 
         def register(handler: Handler) -> Handler:
             self._check_stopped()
             self._subscriptions.append(Subscription(pattern, with_payload(handler, Event), ordered_by))
+            if ordered_by is not None:
+                # A type that has no schema proves nothing.
+                with suppress(Exception):
+                    schema = json_schema(_payload_type(handler, Event), "validation", is_exhaustive=True)
+                    self._schemas[pattern] = encode(schema)
             return handler
 
         _check_name(pattern)
@@ -115,9 +123,9 @@ class Service:
             self._check_stopped()
             self._tools.append(_Tool(tool, inspect.getdoc(handler) or tool, with_payload(handler, ToolCall)))
             signature = inspect.signature(handler, eval_str=True)
-            input = next((it.annotation for it in signature.parameters.values()), Any)
+            input = _payload_type(handler, ToolCall)
             for payload in _Payload("input", tool, input), _Payload("output", tool, signature.return_annotation):
-                if payload.type not in (signature.empty, Any, ToolCall, ToolCall | None):
+                if payload.type not in (signature.empty, Any):
                     self._payloads.append(payload)
             return handler
 
@@ -238,7 +246,7 @@ class Service:
         steps += [functools.partial(broker.handle, tool.name, tool.handler) for tool in self._tools]
         # Events come last, because subscribing starts their delivery.
         if self._subscriptions:
-            steps.append(lambda: broker.subscribe_all(self._subscriptions))
+            steps.append(lambda: broker._subscribe(self._subscriptions, self._schemas))
         return steps
 
     async def _start(self, in_memory: bool = False) -> None:
@@ -306,6 +314,12 @@ def _check_name(name: object) -> None:
     # Without its argument, the decorator would silently register nothing.
     if not isinstance(name, str):
         raise MeshError("invalid", 'the decorator needs a name, as in `@service.serve("count")`')
+
+
+def _payload_type(handler: Callable[..., object], received: type[Event | ToolCall]) -> object:
+    """Returns `Any` unless the handler takes a payload, and states its type."""
+    first = next((it.annotation for it in inspect.signature(handler, eval_str=True).parameters.values()), Any)
+    return Any if first in (inspect.Parameter.empty, received, received | None) else first
 
 
 def with_payload(handler: Callable[..., object], received: type[Event | ToolCall]) -> Callable[[Any], object]:

@@ -25,16 +25,25 @@ _OPERATIONS = {
 
 
 def span(
-    operation: str, name: str, parent: Context | None, inherited: Context, id: str | None = None
+    operation: str,
+    name: str,
+    parent: Context | None,
+    inherited: Context,
+    id: str | None = None,
+    *,
+    keeps_baggage: bool = True,
 ) -> AbstractContextManager[dict[str, Any]]:
     """Runs an operation on the event or tool `name` in a span, and yields the parameters `context` and `span`.
 
-    The span continues the trace in `parent`, or the active one if `parent` has none.
+    The span continues the trace in `parent`, or the active one if `parent` has none. Without `keeps_baggage`, only
+    `parent` can give the message baggage.
     """
     if parent is None:
         parent = {}
     elif not isinstance(parent, dict):
         raise MeshError("invalid", "the context is not a dict")
+    if not keeps_baggage:
+        parent = {"baggage": None, **parent}
     # A `tracestate` belongs to its own `traceparent`.
     context = {**inherited, **({"tracestate": None} if "traceparent" in parent else {}), **parent}
     return _span(_tracer, operation, name, parent, context, id) if _tracer else nullcontext({"context": context})

@@ -20,7 +20,7 @@ class DeadLetter:
     """The event's full name, such as `shop.order.placed`."""
     data: Any
     reason: str
-    """`undecodable`, `rejected` or `max-attempts`."""
+    """`undecodable`, `rejected`, `max-attempts` or `conflict`."""
     error: str
 
 
@@ -29,7 +29,7 @@ class History:
     """What has happened since the test mesh started."""
 
     published: dict[str, list[Any]]
-    """The data of each event in `emits`, by its full name, in order. An ID that was repeated counts once."""
+    """The data of each event in `emits`, by its full name, in order. A repeat that consumers skip counts once."""
     dead_letters: list[DeadLetter]
 
 

@@ -19,7 +19,7 @@ from uuid import UUID
 from meshbus import Event, MeshError, NoRespondersError, Service, TimedOutError, ToolCall, ToolFailedError
 from meshbus._payloads import Undecodable, decoder, encode
 from meshbus.testing import TestMesh
-from pydantic import BaseModel, Field
+from pydantic import AliasPath, BaseModel, Field, SecretBytes, SecretStr
 
 
 class Colour(Enum):
@@ -84,6 +84,30 @@ class PayloadTest(unittest.TestCase):
         self.assertEqual((refunded.id, str(refunded.amount)), (2, "12345678901234567.80"))
         self.assertEqual(decoder(float | int, "data")(str(2**60 + 1)), 2**60 + 1)
         self.assertIsInstance(decoder(Empty | Line, "data")('{"unitPrice": 1}'), Line)
+
+    def test_pydantic_neither_masks_nor_rounds_a_value(self) -> None:
+        class Account(BaseModel):
+            token: SecretStr | SecretBytes | None = None
+            uses: dict[SecretStr, int] = {}
+            extra: Any = None
+            balance: Decimal = Decimal(0)
+
+        for account, message in [
+            (Account(token=SecretStr("s3cr3t")), "asterisks"),
+            (Account(token=SecretBytes(b"s3cr3t")), "asterisks"),
+            (Account(uses={SecretStr("s3cr3t"): 1}), "asterisks"),
+            (Account(extra={"ratio": [float("nan")]}), "no nan"),
+        ]:
+            for value in account, [account]:
+                with self.assertRaisesRegex(MeshError, message):
+                    encode(value)
+        self.assertEqual(json.loads(encode(Account(extra="**********")))["extra"], "**********")
+
+        amount = "1234567890.123456789012"
+        text = f'{{"balance": {amount}, "extra": 0.5}}'
+        self.assertEqual(decoder(Account, "data")(text), Account(balance=Decimal(amount), extra=0.5))
+        order = decoder(Order, "data")(f'{{"id": 1, "lines": [{{"unitPrice": {amount}}}]}}')
+        self.assertEqual(str(order.lines[0].unit_price), amount)
 
     def test_error_names_the_field(self) -> None:
         for text, message in [
@@ -194,6 +218,59 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
         self.assertIn("data.id: expected an integer", letter.error)
         failure = raised.exception.failure
         self.assertEqual((failure.code, failure.message), ("MESH.BAD_REQUEST", "input.unitPrice: Field required"))
+
+    async def test_other_event_with_a_used_id_is_a_conflict(self) -> None:
+        shop = Service("shop", emits=["paid"])
+        shop.on("shop.paid")(lambda: None)
+        async with TestMesh(shop) as mesh:
+            for cents in 500, 500, 250:
+                await shop.publish("paid", cents, id="order-7")
+                history = await mesh.settle()
+        self.assertEqual(history.published, {"shop.paid": [500, 250]})
+        self.assertEqual([(it.reason, it.data) for it in history.dead_letters], [("conflict", 250)])
+
+    async def test_ordering_key_must_fit_the_type(self) -> None:
+        def handle(_: Order) -> None: ...
+
+        class Wrapped(BaseModel):
+            id: int = Field(validation_alias=AliasPath("order", "id"))
+
+        def unwrap(_: Wrapped) -> None: ...
+
+        stock = Service("stock")
+        stock.on("shop.sent", ordered_by="/order/id")(unwrap)
+        stock.on("shop.placed", ordered_by="/replaces/id")(handle)
+        stock.on("shop.paid", ordered_by="/order_id")(handle)
+        with self.assertRaisesRegex(MeshError, "by /order_id: the type of its payload has no such field"):
+            async with TestMesh(stock):
+                pass
+
+    async def test_task_that_outlives_its_handler_inherits_nothing(self) -> None:
+        stock = Service("stock", emits=["reserved"])
+        has_ended, tasks, seen = asyncio.Event(), [], []
+
+        async def work() -> None:
+            await has_ended.wait()
+            await stock.publish("reserved", "late")
+
+        @stock.on("shop.placed")
+        async def start_worker() -> None:
+            tasks.append(asyncio.create_task(work()))
+            await stock.publish("reserved", "early")
+
+        @stock.on("stock.reserved")
+        async def record(event: Event) -> None:
+            seen.append((event.data, event.context.get("baggage")))
+
+        async with TestMesh(stock) as mesh:
+            await mesh.publish("shop.placed", 1, context={"baggage": "tenant=a"})
+            await mesh.settle()
+            has_ended.set()
+            with self.assertLogs("meshbus", "ERROR") as log:
+                await tasks[0]
+            await mesh.settle()
+        self.assertEqual(seen, [("early", "tenant=a"), ("late", None)])
+        self.assertIn("pass `context=", log.output[0])
 
     async def test_work_that_a_decorator_returns_is_run_or_fails(self) -> None:
         stock = Service("stock", emits=["reserved"], delivery={"max_attempts": 1})

@@ -108,9 +108,17 @@ class Broker {
 
   /** @type {api.Broker["subscribeAll"]} */
   async subscribeAll(all) {
+    await this.subscribeTyped(all, new Map());
+  }
+
+  /**
+   * @param {readonly api.Subscription[]} all
+   * @param {Map<string, string | undefined>} schemas The payloads' JSON Schemas, against which `orderedBy` is checked.
+   */
+  async subscribeTyped(all, schemas) {
     const subscriptions = all.map(({ handler, ...subscription }) => {
       const { pattern = "", orderedBy } = checkOptions(subscription, ["pattern", "orderedBy"]);
-      return { pattern, orderedBy, handler: this.register(handler, pattern) };
+      return { pattern, orderedBy, schema: schemas.get(pattern), handler: this.register(handler, pattern) };
     });
     await this.runtime.request("subscribe", { subscriptions });
   }
@@ -207,9 +215,12 @@ class Broker {
    * @param {number} [maxWaitMs]
    */
   #send(method, name, params, explicit, maxWaitMs) {
-    const inherited = currentRun.getStore()?.contextFor(this);
     const run = activeRun();
-    const response = inSpan(method, { name, parent: explicit, inherited }, (context) => {
+    // A task that has outlived its handler may be working for other events. A tracer's baggage is that handler's too.
+    const ended = run ? undefined : currentRun.getStore();
+    if (ended && explicit === undefined) logLateUse(name, ended);
+    const message = { name, parent: explicit, inherited: run?.contextFor(this), keepsBaggage: !ended };
+    const response = inSpan(method, message, (context) => {
       /** @param {AbortSignal} [signal] */
       const send = (signal) =>
         this.#windows[method].send(maxWaitMs, (waitedMs) => {
@@ -257,9 +268,9 @@ class Broker {
    * @param {(error: unknown) => object} onFailure
    */
   async #runHandler(id, { handler, body, ...metadata }, payload, onSuccess, onFailure) {
-    const run = new Run(this, metadata.context);
-    const received = Object.assign(new Received(run), metadata, { json: body });
     const { handler: handle, name: registered } = this.#handlers[handler];
+    const run = new Run(this, metadata.context, registered);
+    const received = Object.assign(new Received(run), metadata, { json: body });
     const isEvent = payload === "data";
     const name = isEvent ? `${received.module}.${received.name}` : registered;
     this.#runs.set(id, run);
@@ -292,6 +303,18 @@ class Broker {
 function activeRun() {
   const run = currentRun.getStore();
   return run?.isFinished ? undefined : run;
+}
+
+/**
+ * @param {string} name The event or the tool.
+ * @param {Run} run
+ */
+function logLateUse(name, run) {
+  if (run.hasLoggedLateUse) return;
+  run.hasLoggedLateUse = true;
+  const problem = `${name} is sent by a task that has outlived the handler for ${run.name}`;
+  const remedy = "pass `{ context: event.context }`, or `{ context: {} }` for none";
+  console.error("mesh: %s, so it has neither a cause nor baggage; %s", problem, remedy);
 }
 
 /**

@@ -7,6 +7,7 @@ const { setMaxListeners } = require("node:events");
 class Run {
   isFinished = false;
   isCancelled = false;
+  hasLoggedLateUse = false;
   #controller = new AbortController();
   /** The ways in which the handler can notice a cancellation: its signal, and each publish or call in progress. */
   #observers = 0;
@@ -14,10 +15,12 @@ class Run {
   /**
    * @param {object} broker
    * @param {import("../index.js").Context} context
+   * @param {string} name The handler's pattern or tool.
    */
-  constructor(broker, context) {
+  constructor(broker, context, name) {
     this.broker = broker;
     this.context = context;
+    this.name = name;
   }
 
   /**

@@ -25,6 +25,8 @@ class Service {
   #options;
   /** @type {api.Subscription[]} */
   #subscriptions = [];
+  /** @type {Map<string, string | undefined>} The JSON Schemas of the ordered handlers' payloads, by pattern. */
+  #orderedSchemas = new Map();
   /** @type {{ name: string, description: string, handler: (call: any) => unknown }[]} */
   #tools = [];
   /** @type {{ of: "data" | "input" | "output", name: string, schema: any }[]} */
@@ -61,8 +63,9 @@ class Service {
   /** @type {(pattern: string, ...rest: any[]) => this} */
   on(pattern, ...rest) {
     this.#checkStopped();
-    const [handler, options] = withPayload("data", rest);
+    const [handler, options, schema] = withPayload("data", rest);
     this.#subscriptions.push({ ...checkOptions(options, ["orderedBy"]), pattern, handler });
+    if (schema && options?.orderedBy) this.#orderedSchemas.set(pattern, toExhaustiveSchema(schema));
     return this;
   }
 
@@ -97,7 +100,9 @@ class Service {
     const runtime = new Runtime({ ...process.env, ...this.#options.env }, () => {});
     try {
       const schemas = this.#schemas.flatMap(({ of, name, schema }) => {
-        const text = schema && toJsonSchema(`the ${of} of ${name}`, schema);
+        const warn = (/** @type {unknown} */ cause) =>
+          console.error(`mesh: omitting the schema for the ${of} of ${name}: ${cause}`);
+        const text = schema && toJsonSchema(schema, warn);
         return text ? [{ of, name, text }] : [];
       });
       return (await runtime.request("manifest", { service: this.#declaration(), schemas })).text;
@@ -159,7 +164,9 @@ class Service {
     const steps = [() => broker.initialize({ service: this.#declaration(), inMemory })];
     for (const { name, handler } of this.#tools) steps.push(() => broker.handle(name, handler));
     // Events come last, because subscribing starts their delivery.
-    if (this.#subscriptions.length > 0) steps.push(() => broker.subscribeAll(this.#subscriptions));
+    if (this.#subscriptions.length > 0) {
+      steps.push(() => broker.subscribeTyped(this.#subscriptions, this.#orderedSchemas));
+    }
     try {
       await perform(steps, broker);
     } catch (error) {
@@ -275,19 +282,34 @@ async function untilSuccessful(broker, step) {
 /**
  * Returns a schema's JSON Schema as text, if its library can export it (https://standardschema.dev/json-schema).
  *
- * @param {string} subject What the warning calls the payload.
  * @param {any} schema
+ * @param {(cause: unknown) => void} onFailure
+ * @param {(part: { zodSchema: any }) => void} [override] Is called for each part of a zod schema.
  */
-function toJsonSchema(subject, schema) {
+function toJsonSchema(schema, onFailure, override) {
   try {
     if (!schema["~standard"]?.jsonSchema) throw new Error("it does not implement Standard JSON Schema");
     // zod then leaves a bigint or a date undescribed, instead of the whole object that contains it.
-    const libraryOptions = schema["~standard"].vendor === "zod" ? { unrepresentable: "any" } : undefined;
+    const libraryOptions = schema["~standard"].vendor === "zod" ? { unrepresentable: "any", override } : undefined;
     // A payload is always what the schema accepts, because only the receiver applies its conversions.
     return encode(schema["~standard"].jsonSchema.input({ target: "draft-2020-12", libraryOptions }));
   } catch (error) {
-    console.error(`mesh: omitting the schema for ${subject}: ${error instanceof Error ? error.message : error}`);
+    onFailure(error instanceof Error ? error.message : error);
   }
+}
+
+/**
+ * Like `toJsonSchema`, but returns nothing if the payload can have other fields than the result shows.
+ *
+ * @param {any} schema
+ */
+function toExhaustiveSchema(schema) {
+  const ignore = () => {};
+  let hasPreprocessing = false;
+  const text = toJsonSchema(schema, ignore, ({ zodSchema }) => {
+    hasPreprocessing ||= zodSchema.def?.in?.def.type === "transform";
+  });
+  return hasPreprocessing ? undefined : text;
 }
 
 /**

@@ -25,15 +25,15 @@ try {
 
 /**
  * Runs an operation on the event or tool `name` in a span. The span continues the trace in `parent`,
- * or the active one if `parent` has none.
+ * or the active one if `parent` has none. Without `keepsBaggage`, only `parent` can give the message baggage.
  *
  * @template T
  * @param {keyof typeof OPERATIONS} operation
- * @param {{ name: string, parent?: Context, inherited?: Context, id?: string }} message
+ * @param {{ name: string, parent?: Context, inherited?: Context, id?: string, keepsBaggage?: boolean }} message
  * @param {(params: object) => T | Promise<T>} run Receives the parameters `context` and `span` for the runtime.
  * @returns {T | Promise<T>}
  */
-function inSpan(operation, { name, parent, inherited, id }, run) {
+function inSpan(operation, { name, parent, inherited, id, keepsBaggage = true }, run) {
   const merged = merge(inherited, parent);
   if (otel === undefined) return run({ context: merged });
   const { context, propagation, trace, ROOT_CONTEXT, SpanKind, SpanStatusCode } = otel;
@@ -58,7 +58,7 @@ function inSpan(operation, { name, parent, inherited, id }, run) {
       const headers = inject(active);
       // A propagator rewrites baggage, and drops what it cannot parse. It is used only for its own changes.
       const unchanged = inherited?.baggage && inject(propagation.extract(ROOT_CONTEXT, strings(inherited))).baggage;
-      if (parent?.baggage !== undefined || headers.baggage === unchanged) delete headers.baggage;
+      if (!keepsBaggage || parent?.baggage !== undefined || headers.baggage === unchanged) delete headers.baggage;
       if (parent?.tracestate !== undefined) delete headers.tracestate;
       return await run({ context: merged, span: headers });
     } catch (error) {

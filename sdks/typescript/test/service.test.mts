@@ -32,6 +32,39 @@ test("a wrong payload is undecodable or a refused call", async (t) => {
   assert.match(`${failure?.code} ${failure?.message}`, /^MESH\.BAD_REQUEST input\.id: /);
 });
 
+test("an ordering key must fit the schema", async () => {
+  const stock = new Service("stock");
+  const Wrapped = z.preprocess((data: { order: unknown }) => data.order, Order);
+  stock.on("shop.sent", Wrapped, () => {}, { orderedBy: "/order/id" });
+  stock.on("shop.placed", Order, () => {}, { orderedBy: "/lines/0/price" });
+  stock.on("shop.paid", Order, () => {}, { orderedBy: "/order_id" });
+  const start = TestMesh.start(stock).then((mesh) => mesh.close());
+  await assert.rejects(start, /by \/order_id: the type of its payload has no such field/);
+});
+
+test("a task that outlives its handler inherits nothing", async (t) => {
+  const log = t.mock.method(console, "error", () => {});
+  const ended = Promise.withResolvers<void>();
+  const seen: unknown[] = [];
+  let worker: Promise<unknown> | undefined;
+  const stock = new Service("stock", { emits: ["reserved"] });
+  stock.on("shop.placed", () => {
+    worker = ended.promise.then(() => stock.publish("reserved", "late"));
+    return stock.publish("reserved", "early");
+  });
+  stock.on("stock.reserved", (data, event) => seen.push([data, event.context.baggage ?? null]));
+  const mesh = await TestMesh.start(stock);
+  t.after(() => mesh.close());
+
+  await mesh.publish("shop.placed", 1, { context: { baggage: "tenant=a" } });
+  await mesh.settle();
+  ended.resolve();
+  await worker;
+  await mesh.settle();
+  assert.deepEqual(seen, [["early", "tenant=a"], ["late", null]]);
+  assert.match(log.mock.calls[0].arguments.join(" "), /outlived the handler for shop\.placed/);
+});
+
 test("a bigint arrives as an integer although the program gives it a toJSON", async (t) => {
   Object.assign(BigInt.prototype, { toJSON: () => "a string" });
   t.after(() => Reflect.deleteProperty(BigInt.prototype, "toJSON"));

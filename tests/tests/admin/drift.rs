@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mesh_admin::genesis::DriftStatus::{self, Blocked, NeedsApproval, Reconcilable, Reconciled};
 use mesh_admin::genesis::{Approval, Genesis, Mode, Report};
+use mesh_core::dead_letter::FailureRecord;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{Connection, Setting};
 use mesh_core::topology::StreamName;
@@ -369,4 +370,21 @@ async fn max_age_is_not_lowered_below_the_oldest_message_despite_clock_skew() {
     }
     let events = admin.administration().unwrap().inspect(StreamName::Events).await;
     assert_eq!(events.unwrap().unwrap().messages, 2);
+}
+
+#[tokio::test]
+async fn pattern_stays_while_a_failed_event_waits_to_become_a_dead_letter() {
+    let bus = TestBus::provisioned().await;
+    publish(&bus.connect("shop.n1").await, "1").await.unwrap();
+    bus.receive(1).await;
+    let consumer = mail_consumer().consumer;
+    let record = FailureRecord { consumer, sequence: 1, deliveries: 1, reason: None };
+    let mail = bus.connect("mail.n1").await;
+    mail.streams().unwrap().append(record.to_message(), <_>::default()).await.unwrap();
+
+    let mut spec = topology().consumer(&mail_consumer()).unwrap().clone();
+    spec.filters = vec!["mesh.events.other.>".parse().unwrap()];
+    let report =
+        Genesis::new(&topology().with_consumer(spec)).run(&bus.controller, Mode::Reconcile).await;
+    assert_eq!(status_of(&report, MAIL, "filters"), Some(NeedsApproval));
 }

@@ -106,6 +106,19 @@ async fn existing_stream_is_kept_and_a_foreign_one_is_refused() {
 }
 
 #[tokio::test]
+async fn dead_letters_lose_the_age_limit_of_the_first_release_but_not_an_operators() {
+    for (days, kept_limits) in [(30, 0), (7, 2)] {
+        let bus = Bus::start().await;
+        let log = bus.controller.require_log().unwrap();
+        let mut dead = Topology::new().stream(StreamName::EventsDead).unwrap().clone();
+        (dead.max_age, dead.max_bytes) = (Some(Duration::from_hours(days * 24)), 64 << 20);
+        log.assert(&Topology::new().with_stream(dead)).await.unwrap();
+        bus.register("").await.unwrap();
+        assert_eq!(log.compare(&Topology::new()).await.unwrap().len(), kept_limits);
+    }
+}
+
+#[tokio::test]
 async fn deleted_consumer_is_restored_at_its_position() {
     let bus = Bus::start().await;
     bus.register("").await.unwrap();

@@ -262,3 +262,20 @@ async fn deleted_virtual_host_is_reported_with_the_brokers_reason() {
         states.wait_for_disconnect(&format!("vhost {name} not found")).await;
     }
 }
+
+#[tokio::test]
+async fn call_after_a_suspension_waits_until_the_dropped_connection_is_replaced() {
+    let heartbeat = Duration::from_secs(2);
+    let (fixture, proxy, caller) = proxied(AmqpOptions { heartbeat, ..options() }).await;
+    let mut calls = serve(&fixture.connect("n1.mail").await, TOOL).await.unwrap();
+    round_trip(&caller, TOOL, &mut calls).await;
+    stall(&proxy);
+    // This blocks the runtime's only thread.
+    std::thread::sleep(heartbeat + Duration::from_millis(10));
+    let repair = async {
+        caller.transport().states().any(async |state| !state.is_connected()).await;
+        proxy.cut().await;
+        proxy.resume();
+    };
+    tokio::join!(round_trip(&caller, TOOL, &mut calls), repair);
+}

@@ -51,15 +51,21 @@ async fn stalled_connection_is_detected_and_replaced() {
 }
 
 #[tokio::test]
-async fn connection_that_was_dropped_during_a_suspension_is_replaced_before_its_pings_fail() {
+async fn call_after_a_suspension_waits_until_the_dropped_connection_is_replaced() {
     let fixture = Fixture::start().await;
+    let mut calls = fixture.connect("mail").await.serve(TOOL).await;
     let ping_interval = Duration::from_secs(2);
     let (proxy, client) = fixture.connect_proxied(NatsOptions { ping_interval, ..options() }).await;
     proxy.stall(Direction::ToServer);
     // This blocks the runtime's only thread.
-    std::thread::sleep(ping_interval);
-    client.disconnected("suspended").await;
-    client.reconnect_after(async { proxy.resume() }).await;
+    std::thread::sleep(ping_interval + Duration::from_millis(10));
+    let serve = async {
+        client.disconnected("suspended").await;
+        proxy.cut().await;
+        proxy.resume();
+        reply(next(&mut calls).await).await
+    };
+    tokio::try_join!(client.request(TOOL, TIMEOUT), serve).unwrap();
     client.append(1).await;
 }
 

@@ -166,7 +166,9 @@ async fn replayed_dead_letter_commits_only_if_no_copy_has() {
     gate.open();
     let _stock = fixture.run_with_own_store(gate.service()).await;
     let all = Selection::default();
-    dead_letters::replay(controller, &topology, &all, |_, result| result.unwrap()).await.unwrap();
+    dead_letters::replay(controller, &topology, &all, &[], |_, result| result.unwrap())
+        .await
+        .unwrap();
     gate.wait_for_runs(2).await;
     assert_eq!(fixture.settle().await, (2, 0));
     assert_eq!(fixture.published(2).await, [1, 2]);

@@ -1,8 +1,9 @@
 //! The deduplication store and the migrations.
 
 use futures_util::future::try_join_all;
-use mesh_conformance::adapter::dedup::{DedupHarness, key, status};
-use mesh_core::store::{DedupStatus, DedupStore, RunHistory, RunOutcome};
+use mesh_conformance::adapter::dedup::{DedupHarness, PROCESSED, SUCCEEDED, key, status};
+use mesh_core::dead_letter::DeadLetter;
+use mesh_core::store::{DedupStatus, DedupStore, RunHistory};
 use mesh_core::topology::StreamName;
 use mesh_postgres::{Options, PostgresStore};
 use mesh_tests::servers::Proxy;
@@ -41,7 +42,7 @@ async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
         GRANT ALL ON ALL TABLES IN SCHEMA _mesh TO app";
     sqlx::raw_sql(grants).execute(&pool).await.unwrap();
     let store = open(&server.url().replace("postgres@", "app@")).await;
-    store.finish(&key(1), RunOutcome::Succeeded).await.unwrap();
+    store.finish(&key(1), SUCCEEDED).await.unwrap();
 }
 
 #[tokio::test]
@@ -49,7 +50,10 @@ async fn older_schema_is_refused() {
     let server = PostgresServer::launch().await.unwrap();
     let pool = PgPool::connect(&server.url()).await.unwrap();
     mesh_postgres::migrate(&pool).await.unwrap();
-    sqlx::raw_sql("UPDATE _mesh.migrations SET version = 1").execute(&pool).await.unwrap();
+    sqlx::raw_sql("TRUNCATE _mesh.migrations; INSERT INTO _mesh.migrations VALUES (1)")
+        .execute(&pool)
+        .await
+        .unwrap();
     let error = mesh_postgres::migrate(&pool).await.unwrap_err().to_string();
     assert!(error.contains("schema version is 1, expected at least 2"), "{error}");
 }
@@ -65,7 +69,7 @@ async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
     let observer = open(&server.url()).await;
     owner.begin(&key(1), &RunHistory::default()).await.unwrap();
     // An outcome flushes the start to disk.
-    owner.finish(&key(2), RunOutcome::Succeeded).await.unwrap();
+    owner.finish(&key(2), SUCCEEDED).await.unwrap();
 
     proxy.refuse(true).await.unwrap();
     server.kill();
@@ -77,7 +81,7 @@ async fn restart_of_the_database_is_not_a_crash_of_its_clients() {
 
     proxy.refuse(false).await.unwrap();
     assert_eq!(status(&owner, 1).await, DedupStatus::Changed(RunHistory::default()));
-    assert_eq!(status(&owner, 2).await, DedupStatus::Processed);
+    assert_eq!(status(&owner, 2).await, PROCESSED);
 }
 
 #[tokio::test]
@@ -88,15 +92,13 @@ async fn records_outlive_events_and_dead_letters_and_are_then_pruned() {
     let age = |stream| topology.stream(stream).unwrap().max_age.unwrap();
     let options = Options { max_event_age: age(StreamName::Events), ..Options::default() };
     let store = PostgresStore::open(&pool, &options).await.unwrap();
-    try_join_all((0..2500).map(async |n| store.finish(&key(n), RunOutcome::Succeeded).await))
-        .await
-        .unwrap();
+    try_join_all((0..2500).map(async |n| store.finish(&key(n), SUCCEEDED).await)).await.unwrap();
     let days =
         "SELECT (extract(epoch FROM min(expires_at) - now()) / 86400)::bigint FROM _mesh.runs";
     let kept = Duration::from_hours(24 * count(&pool, days).await.unsigned_abs());
-    assert_eq!(kept, age(StreamName::Events) * 2 + age(StreamName::EventsDead));
+    assert_eq!(kept, age(StreamName::Events) * 2 + DeadLetter::SAFE_REPLAY_AGE);
 
     sqlx::query("UPDATE _mesh.runs SET expires_at = now()").execute(&pool).await.unwrap();
-    store.finish(&key("new"), RunOutcome::Succeeded).await.unwrap();
+    store.finish(&key("new"), SUCCEEDED).await.unwrap();
     wait_for_count(&pool, "SELECT count(*) FROM _mesh.runs", 1).await;
 }

@@ -263,7 +263,9 @@ impl ResolvesServerCert for Certificate {
 impl TlsFiles {
     pub(crate) fn load(&self) -> Result<Arc<CertifiedKey>, ServeError> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| ServeError::File { path: path.clone(), error })
+            let text = std::fs::read(path)
+                .and_then(|bytes| Ok(Vec::from(mesh_core::text::decode(&bytes)?)));
+            text.map_err(|error| ServeError::File { path: path.clone(), error })
         };
         let chain = read(&self.certificate)?;
         let key = read(&self.key)?;

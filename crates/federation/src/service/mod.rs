@@ -586,7 +586,7 @@ fn read_jwks(path: &Path) -> Result<Keys, ServiceError> {
 fn read_key_file(path: &Path) -> Result<String, ServiceError> {
     let text = fs::metadata(path).and_then(|metadata| {
         if metadata.is_file() && metadata.len() <= MAX_KEY_FILE_BYTES {
-            fs::read_to_string(path)
+            Ok(mesh_core::text::decode(&fs::read(path)?)?.to_owned())
         } else {
             Err(std::io::Error::other("not a regular file of at most 1 MiB"))
         }

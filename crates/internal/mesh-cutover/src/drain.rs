@@ -56,6 +56,8 @@ const CLOSE_CONCURRENCY: usize = 2;
 struct Run {
     /// The restart-only modules that were given their target credential.
     promoted: BTreeSet<String>,
+    /// The publishers for which the target stays closed.
+    silent: BTreeSet<String>,
     /// Whether the source is drained, and the running processes have reported that phase.
     is_confirmed: bool,
 }
@@ -84,6 +86,9 @@ impl Cutover {
     ) -> Result<bool> {
         let mut run = Run::default();
         while self.repeats(self.drain_once(record, abandon, &mut run).await).await? {}
+        if !run.silent.is_empty() && record.is_unopened {
+            return self.return_to_armed(record, &run.silent).await.map(|()| false);
+        }
         self.promote_drained(record, &mut run).await?;
         Ok(run.is_confirmed)
     }
@@ -108,7 +113,8 @@ impl Cutover {
     ) -> Result<Round> {
         let survey = self.survey(record).await.checked()?;
         self.update(record, |record| observe(record, &survey, self.ports.clock.now())).await?;
-        if !self.move_to_target(record, &survey).await? {
+        run.silent = self.move_to_target(record, &survey, abandon).await?;
+        if !run.silent.is_empty() {
             return Ok(Round::Repeat);
         }
         // This precedes any report that tells the operator to start such a module.

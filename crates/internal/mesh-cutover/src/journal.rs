@@ -101,8 +101,11 @@ pub(crate) struct Record {
     pub(crate) abandoned: BTreeSet<String>,
     /// Whether the restart-only modules have been stopped together with no backlog.
     pub(crate) stopped: bool,
-    /// When the switch created the marker, in milliseconds since the Unix epoch.
+    /// When the switch began to use the target, in milliseconds since the Unix epoch.
     pub(crate) switched_at: i64,
+    /// Whether the switch has yet to open the target, so that no event has gone there.
+    #[serde(default)]
+    pub(crate) is_unopened: bool,
     /// The connections that were open after each user's latest restriction, and have yet to end.
     pub(crate) closing: BTreeMap<String, Vec<String>>,
     /// Since when each user has had a process that does not answer, in milliseconds.
@@ -132,6 +135,7 @@ impl Record {
     /// Returns what the processes of `user` may assume, or `None` if that stays as it is.
     pub(crate) fn phase_of(&self, user: &str) -> Option<UserPhase> {
         match self.phase {
+            Phase::Armed => Some(UserPhase::Armed),
             Phase::Switching if !self.drained.contains(user) => Some(UserPhase::Switching),
             Phase::Switching | Phase::Switched => Some(UserPhase::Switched),
             Phase::RollingBack if self.unordered => Some(UserPhase::Unordered),

@@ -5,6 +5,7 @@
 // `observation` of each user and a `status` with `advice`, and acts on that. Only what the brokers
 // cannot show is journalled.
 mod advice;
+mod counting;
 mod drain;
 mod error;
 #[cfg(feature = "files")]

@@ -23,24 +23,16 @@
 //! then, the controller takes steps 1 to 4 by itself.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use mesh_admin::genesis::oldest_unsettled;
 use mesh_core::cutover::QueueAccess;
-use mesh_core::port::{ErrorKind, Operation, Resource, Restrictions, TransportError};
-use mesh_core::topology::{ConsumerRef, StreamName};
+use mesh_core::port::Restrictions;
 
 use crate::advice::UNORDERED;
 use crate::observation::{Observation, STOP};
 use crate::survey::Survey;
 use crate::{
-    Command, Cutover, Phase, Record, RequestKind, Result, Round, Status, all, blocked, broker,
-    storage,
+    Command, Cutover, Phase, Record, RequestKind, Result, Round, Status, all, blocked, storage,
 };
-
-/// How long one round waits for the target to count its last events, and how often it checks.
-const MAX_COUNT_DELAY: Duration = Duration::from_secs(5);
-const COUNT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What one run of `rollback` has done so far.
 #[derive(Default)]
@@ -283,12 +275,16 @@ impl Cutover {
             Events::Closed => self.close_events().await?,
         }
         self.delete_marker().await?;
-        if events == Events::Closed && !record.unordered {
-            self.wait_until_counted(survey).await?;
-        }
+        let keeps_order = !record.unordered;
         let returns = all(survey.users.iter().map(|seen| async move {
             let may_return = events == Events::Closed && seen.restrictions.is_some();
             if may_return && !seen.may_read() {
+                if let Some(consumer) = &seen.user.consumer
+                    && seen.user.is_ordered
+                    && keeps_order
+                {
+                    self.wait_until_counted(consumer).await?;
+                }
                 if seen.user.appends {
                     self.pause(seen.user, seen.answers.list.len()).await?;
                 }
@@ -315,62 +311,6 @@ impl Cutover {
         let restart_only = std::mem::take(&mut record.restart_only);
         *record = Record { restart_only, ..Record::default() };
         self.save(record).await
-    }
-
-    /// Waits until no module that is denied its queue has an uncounted event on the target.
-    ///
-    /// An ordered module returns to its queue once its consumer reports no backlog, and cannot read
-    /// the stream to check that. NATS confirms an event before its consumers count it.
-    async fn wait_until_counted(&self, survey: &Survey<'_>) -> Result<()> {
-        let denied = survey.users.iter().filter(|seen| !seen.may_read());
-        let ordered = denied.map(|seen| seen.user).filter(|user| user.is_ordered);
-        let consumers: Vec<_> = ordered.filter_map(|user| user.consumer.as_ref()).collect();
-        let deadline = self.ports.clock.monotonic() + MAX_COUNT_DELAY;
-        while self.ports.clock.monotonic() < deadline {
-            let states = all(consumers.iter().map(|consumer| self.target_state(consumer))).await?;
-            let mut drained = Vec::new();
-            for (consumer, state) in consumers.iter().zip(states) {
-                if state.is_some_and(|state| state.backlog() == 0) {
-                    drained.push(*consumer);
-                }
-            }
-            if !self.has_unsettled(&drained).await? {
-                return Ok(());
-            }
-            self.ports.clock.sleep(COUNT_INTERVAL).await;
-        }
-        let error = TransportError::new(ErrorKind::TimedOut, Operation::Inspect).with_detail(
-            "ordered modules wait until it has counted its last events, or for `--unordered`",
-        );
-        Err(broker(RequestKind::Target)(error))
-    }
-
-    /// Returns whether EVENTS has an event for a consumer that reports no backlog. On a cluster, a
-    /// consumer's leader counts the events in its own replica, which can lag.
-    async fn has_uncounted(&self, survey: &Survey<'_>) -> Result<bool> {
-        if !self.target()?.transport().is_clustered() {
-            return Ok(false);
-        }
-        let drained = survey.users.iter().filter(|seen| seen.backlog(Phase::RollingBack) == 0);
-        let drained: Vec<_> = drained.filter_map(|seen| seen.user.consumer.as_ref()).collect();
-        self.has_unsettled(&drained).await
-    }
-
-    /// Reads EVENTS itself, and returns whether it has an unsettled event for one of `consumers`.
-    async fn has_unsettled(&self, consumers: &[&ConsumerRef]) -> Result<bool> {
-        if consumers.is_empty() {
-            return Ok(false);
-        }
-        let admin = self.target_admin()?;
-        let floors =
-            self.request(RequestKind::Target, admin.ack_floors(StreamName::Events)).await?;
-        let floors = floors.iter().filter(
-            |floor| matches!(&floor.consumer, Resource::Consumer(it) if consumers.contains(&it)),
-        );
-        let events =
-            all(floors
-                .map(|floor| self.request(RequestKind::Target, oldest_unsettled(admin, floor))));
-        Ok(events.await?.iter().any(Option::is_some))
     }
 
     async fn restore(&self, names: &BTreeSet<String>) -> Result<()> {

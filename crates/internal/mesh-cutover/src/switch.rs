@@ -114,6 +114,9 @@ impl Cutover {
     /// waits until the running processes report the new phase. Only the phase waits for slow and
     /// retrying handlers; delivery continues.
     ///
+    /// If a publisher has not seen the switch by the timeout, no traffic moves, and the returned phase is
+    /// [`Phase::Armed`].
+    ///
     /// `without` names users that may be offline and need not report the new phase, in addition to
     /// those of earlier calls.
     ///
@@ -159,6 +162,7 @@ impl Cutover {
         }
         record.phase = Phase::Switching;
         record.stopped = record.restart_only.is_empty();
+        record.is_unopened = true;
         record.switched_at = self.ports.clock.now().as_millis();
         self.save(record).await
     }

@@ -6,27 +6,26 @@
 //!
 //! Processes notice the marker at different times, so the marker alone would move them one by one, and
 //! events on the two brokers could overtake each other. A switch therefore creates the marker while
-//! EVENTS is closed, and waits up to 10 s for the publishers to report it. Opening EVENTS then moves
-//! them all at once. A rollback closes EVENTS first, and then deletes the marker.
+//! EVENTS is closed, and waits for the publishers to report it. Opening EVENTS then moves them all at
+//! once. If the time is up first, it deletes the marker again. A rollback closes EVENTS first, and then deletes the marker.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
 use mesh_admin::genesis::{events_fenced, set_events_fenced};
 use mesh_core::cutover::{marker, marker_subject};
+use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::port::{AppendOptions, ErrorKind};
-use mesh_core::time::Timestamp;
 use mesh_core::topology::{ConsumerConfig, ConsumerSpec, DeliverFrom, StreamName, Topology};
 
 use crate::survey::Survey;
-use crate::{Cutover, Record, RequestKind, Result, User, Waiting, WaitingKind, all, broker};
+use crate::{Cutover, Phase, Record, RequestKind, Result, User, Waiting, WaitingKind, all, broker};
 
-/// How long EVENTS stays closed for a publisher that has not seen the marker.
-const MARKER_TIMEOUT: Duration = Duration::from_secs(10);
+const SILENT: &str = "has a process that has not seen the switch";
 
 impl Cutover {
     /// Moves all publishers to the target at once: they try it first, and then it starts to accept.
-    /// Returns `false` while it is waiting for a publisher, and must then be called again.
+    /// Returns the publishers that it is waiting for, and must then be called again.
     ///
     /// A process that has not seen the marker keeps publishing on the source, where its events would
     /// overtake the earlier events of other processes on the target. The source stays in use while
@@ -35,35 +34,61 @@ impl Cutover {
         &self,
         record: &mut Record,
         survey: &Survey<'_>,
-    ) -> Result<bool> {
+        abandon: &BTreeSet<Principal>,
+    ) -> Result<BTreeSet<String>> {
         if self.resume_target(survey).await? {
-            return Ok(true);
-        }
-        let is_closed = self.is_events_closed().await?;
-        // The start of the wait is journalled, so that a repeated command does not start it again.
-        if is_closed && self.target_state(&marker()).await?.is_none() {
-            let now = self.ports.clock.now().as_millis();
-            self.update(record, |record| record.switched_at = now).await?;
+            self.update(record, |record| record.is_unopened = false).await?;
+            return Ok(BTreeSet::new());
         }
         let silent = self.announce_marker(record, survey).await?;
-        let end = Timestamp::from_millis(record.switched_at).saturating_add(MARKER_TIMEOUT);
-        if is_closed && !silent.is_empty() && self.ports.clock.now() < end {
-            let condition = format!(
-                "has a process that has not seen the switch, which waits for it for {MARKER_TIMEOUT:?}"
-            );
-            let conditions = silent
-                .iter()
-                .map(|user| Waiting::for_user(WaitingKind::Arming, &user.name, &condition));
-            self.report_conditions(&Vec::from_iter(conditions));
-            return Ok(false);
+        // Once the target has been open, the source may refuse the publishers, so nothing may wait.
+        let is_awaited = |user: &&&User| {
+            record.is_unopened
+                && !record.without.contains(&user.name)
+                && !abandon.contains(&user.principal)
+        };
+        let awaited =
+            BTreeSet::from_iter(silent.iter().filter(is_awaited).map(|it| it.name.clone()));
+        if !awaited.is_empty() {
+            let waiting = |name| Waiting::for_user(WaitingKind::Arming, name, SILENT);
+            self.report_conditions(&Vec::from_iter(
+                awaited.iter().map(String::as_str).map(waiting),
+            ));
+            return Ok(awaited);
         }
         for user in silent {
-            let message = "has a process that has not seen the switch; until it does, its events \
-                can overtake those of other processes";
-            self.report("unconfirmed", Some(user), message);
+            let message = format!(
+                "{SILENT}; until it does, its events can overtake those of other processes"
+            );
+            self.report("unconfirmed", Some(user), &message);
         }
+        let now = self.ports.clock.now().as_millis();
+        self.update(record, |record| (record.is_unopened, record.switched_at) = (false, now))
+            .await?;
         self.open_target().await?;
-        Ok(true)
+        Ok(awaited)
+    }
+
+    /// Ends a switch that has not opened the target, because the `silent` publishers have not seen it.
+    pub(crate) async fn return_to_armed(
+        &self,
+        record: &mut Record,
+        silent: &BTreeSet<String>,
+    ) -> Result<()> {
+        self.delete_marker().await?;
+        record.phase = Phase::Armed;
+        record.stopped = false;
+        record.silent_since.clear();
+        self.save(record).await?;
+        for user in self.users_in(silent) {
+            let message = format!(
+                "{SILENT}, so no event has moved; repair or stop that process and repeat `switch`, or \
+                 give up its order with `--without {}`",
+                user.name
+            );
+            self.report("still-armed", Some(user), &message);
+        }
+        Ok(())
     }
 
     /// Resumes the paused consumers, and returns whether the target is in use already.

@@ -3,6 +3,7 @@
 mod declaration;
 mod error;
 mod handlers;
+mod ordering_key;
 mod peer;
 mod process;
 mod protocol;

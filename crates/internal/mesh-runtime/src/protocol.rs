@@ -75,6 +75,8 @@ pub(crate) struct Subscription {
     pub(crate) handler: u64,
     pub(crate) pattern: String,
     pub(crate) ordered_by: Option<String>,
+    /// The JSON Schema of the handler's payload, as text.
+    pub(crate) schema: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
+use crate::ordering_key;
 use crate::peer::{Peer, Request};
 use crate::protocol::{self, VERSION};
 use crate::test_mesh::TestMesh;
@@ -231,11 +232,14 @@ impl Session {
             Some(mesh) => mesh.connect(&manifest.name)?,
             None => (self.connect)(&manifest, if_unavailable, &mut tasks).await?,
         };
-        let builder = Broker::builder(connection)
+        let mut builder = Broker::builder(connection)
             .manifest(&manifest)
             .handler_timeout(NEVER)
             .publish_timeout(publish_timeout)
             .concurrency(params.concurrency.unwrap_or(Broker::DEFAULT_CONCURRENCY));
+        if test_mesh.is_some() {
+            builder = builder.reveal_tool_errors();
+        }
         let broker = builder.build().map_err(Error::invalid)?;
 
         Ok(Module {
@@ -312,8 +316,9 @@ impl Module {
 
     async fn subscribe(&self, params: protocol::Subscribe) -> Result<Value, Error> {
         let mut subscriptions = Vec::new();
-        for protocol::Subscription { handler, pattern, ordered_by } in params.subscriptions {
-            let options = self.subscribe_options(&pattern, ordered_by)?;
+        for protocol::Subscription { handler, pattern, ordered_by, schema } in params.subscriptions
+        {
+            let options = self.subscribe_options(&pattern, ordered_by, schema.as_deref())?;
             subscriptions.push((handler, Arc::<str>::from(pattern), options));
         }
         let subscribe = || {
@@ -414,6 +419,7 @@ impl Module {
         &self,
         pattern: &str,
         ordered_by: Option<String>,
+        schema: Option<&str>,
     ) -> Result<SubscribeOptions, Error> {
         let invalid = |error: &dyn Display| {
             let expected = "expected `<module>.<event>`, such as shop.order.*";
@@ -427,6 +433,13 @@ impl Module {
             let remedy =
                 format!("set `ordered = true` under `[delivery]` in {}", self.manifest_source);
             return Err(Error::invalid(format!("cannot order {pattern} by key: {remedy}")));
+        }
+        let schema = schema.and_then(|schema| serde_json::from_str(schema).ok());
+        if schema.is_some_and(|schema| !ordering_key::may_exist(&pointer, &schema)) {
+            return Err(Error::invalid(format!(
+                "cannot order {pattern} by {pointer}: the type of its payload has no such field; \
+                 correct the key, or add the field to the type"
+            )));
         }
         Ok(options.ordered_by_pointer(pointer))
     }

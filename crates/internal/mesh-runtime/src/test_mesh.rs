@@ -4,7 +4,7 @@
 //! kit. It follows real time, and `settle` skips ahead whenever no handler is running. A timeout
 //! therefore never expires early for a handler, and a retry does not wait.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use mesh_core::message::Message;
 use mesh_core::name::ModuleName;
 use mesh_core::permissions::Permissions;
 use mesh_core::port::{BrokerAccounts as _, Clock as _, Connection, ErrorKind, Position, Reason};
+use mesh_core::store::Fingerprint;
 use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::{Mesh, ModuleManifest};
@@ -81,7 +82,8 @@ impl TestMesh {
         if let Some(broker) = stand_ins.get(module) {
             return Ok(broker.clone());
         }
-        let broker = Broker::builder(self.connect(module)?).build().map_err(Error::invalid)?;
+        let broker = Broker::builder(self.connect(module)?).reveal_tool_errors().build();
+        let broker = broker.map_err(Error::invalid)?;
         stand_ins.insert(module.clone(), broker.clone());
         Ok(broker)
     }
@@ -128,14 +130,17 @@ impl TestMesh {
         // Only declared names are present, so that a misspelt one cannot pass for "no events".
         let names = manifest.emits.iter().map(|event| format!("{}.{event}", manifest.name));
         let mut published: BTreeMap<_, _> = names.map(|name| (name, Vec::new())).collect();
-        let mut ids = HashSet::new();
+        let mut first_by_id = HashMap::<_, Fingerprint>::new();
         for message in self.read(StreamName::Events).await? {
             let event = Event::decode(message.headers().iter(), message.payload().clone());
             let event = event.map_err(Error::invalid)?;
-            // A retried handler publishes the same ID again, which consumers would skip.
-            if let Some(bodies) = published.get_mut(&event_name(message.subject()))
-                && ids.insert((event_name(message.subject()), event.id().clone()))
-            {
+            let name = event_name(message.subject());
+            let fingerprint = Fingerprint::of(&event);
+            // Consumers would skip a repeat, such as that of a retried handler, but not a conflict.
+            let key = (name.clone(), event.id().clone());
+            let is_repeat = first_by_id.get(&key).is_some_and(|first| first.matches(fingerprint));
+            first_by_id.entry(key).or_insert(fingerprint);
+            if let Some(bodies) = published.get_mut(&name).filter(|_| !is_repeat) {
                 bodies.push(event.data().as_str().to_owned());
             }
         }

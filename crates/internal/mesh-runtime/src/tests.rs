@@ -371,7 +371,8 @@ async fn publish_with_a_context_continues_the_trace_and_repeats_its_id_on_a_retr
     client.shop.subscribe("stock.reserved", forward).await.unwrap();
     let trace = TraceContext::read([("traceparent", &*format!("{TRACE}00f067aa0ba902b7-01"))]);
     let placed = OutgoingEvent::try_from("placed").unwrap().trace_context(trace);
-    let placed = client.shop.publish(placed, &json!({ "number": 1 })).await.unwrap();
+    let placed =
+        client.shop.publish(placed, &json!({ "account": "a", "number": 1 })).await.unwrap();
 
     let mut ids = Vec::new();
     let mut publish = Value::Null;

@@ -117,6 +117,7 @@ pub fn encrypt(document: &Secret, recipients: &[Recipient]) -> Result<String, Cr
 /// # Errors
 /// Fails if the input is corrupt, is encrypted to other keys, or holds anything else.
 pub fn decrypt(encrypted: &[u8], identity: &Identity) -> Result<Secret, CryptoError> {
+    let encrypted = mesh_core::text::decode(encrypted).map_or(encrypted, str::as_bytes);
     let reader = Decryptor::new_buffered(ArmoredReader::new(encrypted.trim_ascii_start()))
         .and_then(|decryptor| decryptor.decrypt(std::iter::once(&identity.0 as &dyn age::Identity)))
         .map_err(|error| match error {

@@ -66,6 +66,9 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     if is_new {
         create_schema(&db).map_err(open_error)?;
     }
+    if !db.column_exists(None, "events", "fingerprint").map_err(open_error)? {
+        db.execute_batch(dedup::ADD_FINGERPRINT).map_err(open_error)?;
+    }
     Ok(db)
 }
 

@@ -11,7 +11,7 @@
 //!                         └───────────────▶ runs ────────────┘ success
 //! ```
 
-use mesh_core::store::{DedupStatus, RunFailure, RunHistory, RunOutcome};
+use mesh_core::store::{DedupStatus, Fingerprint, RunFailure, RunHistory, RunOutcome};
 use mesh_core::time::Timestamp;
 use rusqlite::{Connection, OptionalExtension as _, Result};
 
@@ -50,6 +50,11 @@ CREATE TABLE totals (
     first_runs INTEGER NOT NULL DEFAULT 0
 );
 INSERT INTO totals VALUES (0, 0, 0, 0, 0)";
+
+/// Completes [`SCHEMA`]. A release that does not know this column still reads and writes the file, so
+/// the file keeps its version, and a failed rollout can return to such a release.
+pub(crate) const ADD_FINGERPRINT: &str =
+    "ALTER TABLE events ADD COLUMN fingerprint INTEGER NOT NULL DEFAULT 0";
 
 /// The maximum number of rows in `runs`. With the longest error messages, these take about 60 MB.
 const MAX_RUNS: i64 = 100_000;
@@ -159,9 +164,8 @@ impl<'a> DedupTables<'a> {
                 return Ok(DedupStatus::Started);
             }
         }
-        let sql = "SELECT 1 FROM events WHERE key = ?1 AND owner IS NULL AND written_at > ?2";
-        if self.db.prepare_cached(sql)?.exists((&key.success, self.expiry_cutoff()))? {
-            return Ok(DedupStatus::Processed);
+        if let Some(fingerprint) = self.read_success(key)? {
+            return Ok(DedupStatus::Processed(fingerprint));
         }
         self.move_first_runs()?;
         let Run { owner, is_stopping, mut history } = self.read_run(&key.run)?;
@@ -189,10 +193,12 @@ impl<'a> DedupTables<'a> {
         key: &RunDigest,
         outcome: RunOutcome,
     ) -> Result<()> {
-        if !key.is_replay() && outcome == RunOutcome::Succeeded {
-            let sql = "UPDATE events SET owner = NULL, written_at = ?2
+        let fingerprint = outcome.fingerprint().map(Fingerprint::to_bits);
+        let success = (&key.success, self.now, fingerprint);
+        if !key.is_replay() && fingerprint.is_some() {
+            let sql = "UPDATE events SET owner = NULL, written_at = ?2, fingerprint = ?3
                 WHERE key = ?1 AND owner IS NOT NULL";
-            if self.db.prepare_cached(sql)?.execute((&key.success, self.now))? == 1 {
+            if self.db.prepare_cached(sql)?.execute(success)? == 1 {
                 self.first_runs -= 1;
                 self.processed.rows += 1;
                 return Ok(());
@@ -210,8 +216,8 @@ impl<'a> DedupTables<'a> {
         }
         self.runs.delete(self.db, &key.run)?;
         self.processed.delete(self.db, &key.success)?;
-        let sql = "INSERT INTO events (key, written_at) VALUES (?1, ?2)";
-        self.db.prepare_cached(sql)?.execute((&key.success, self.now))?;
+        let sql = "INSERT INTO events (key, written_at, fingerprint) VALUES (?1, ?2, ?3)";
+        self.db.prepare_cached(sql)?.execute(success)?;
         self.processed.rows += 1;
         Ok(())
     }
@@ -260,6 +266,14 @@ impl<'a> DedupTables<'a> {
         self.db.prepare_cached(&format!("DELETE {rows}"))?.execute([count])?;
         self.runs.rows += count;
         Ok(())
+    }
+
+    fn read_success(&self, key: &RunDigest) -> Result<Option<Fingerprint>> {
+        let sql =
+            "SELECT fingerprint FROM events WHERE key = ?1 AND owner IS NULL AND written_at > ?2";
+        let mut query = self.db.prepare_cached(sql)?;
+        let bits = query.query_row((&key.success, self.expiry_cutoff()), |row| row.get(0));
+        Ok(bits.optional()?.map(Fingerprint::from_bits))
     }
 
     /// Returns the default value if the row is missing or has expired.

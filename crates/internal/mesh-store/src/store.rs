@@ -132,7 +132,7 @@ impl DedupStore for Store {
     async fn finish(&self, run: &RunKey, outcome: RunOutcome) -> Result<(), StoreError> {
         let key = RunDigest::new(run);
         let durability = match outcome {
-            RunOutcome::Succeeded => self.durability,
+            RunOutcome::Succeeded(_) => self.durability,
             RunOutcome::Failed(_) | RunOutcome::Cancelled => Durability::ProcessCrash,
         };
         let finish = self.writer.execute(durability, key.event, move |tables| {

@@ -13,6 +13,7 @@ mod queue;
 mod registry;
 mod slot;
 mod supervise;
+mod suspension;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "tls")]

@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
+use crate::suspension::SuspensionWatch;
 use crate::{InFlight, SubscriptionRegistry};
 
 /// One network connection to a broker. A lost session is never resumed; a new one replaces it.
@@ -26,6 +27,12 @@ pub trait Session: fmt::Debug + Send + Sync + 'static {
 
     /// Ends the session immediately and fails its pending operations with `reason`.
     fn end(&self, reason: &TransportError);
+
+    /// Returns how often an idle session sends something to the broker.
+    fn ping_interval(&self) -> Duration;
+
+    /// Makes a round trip to the broker.
+    fn ping(&self, deadline: Instant) -> impl Future<Output = Result<(), TransportError>> + Send;
 }
 
 /// Whether a connection currently has a session.
@@ -62,6 +69,7 @@ pub struct ConnectionSlot<S> {
     subscriptions: SubscriptionRegistry,
     in_flight: Arc<InFlight>,
     runtime: Handle,
+    pub(crate) suspension: SuspensionWatch,
 }
 
 impl<S: Session> ConnectionSlot<S> {
@@ -70,7 +78,10 @@ impl<S: Session> ConnectionSlot<S> {
     /// Must be called in the tokio runtime that will run the connection's tasks.
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
-        Self::with_phase(first.id(), Phase::Connected(first), ConnectionState::Connected)
+        let phase = Phase::Connected(Arc::clone(&first));
+        let slot = Self::with_phase(first.id(), phase, ConnectionState::Connected);
+        slot.suspension.trust(&*first);
+        slot
     }
 
     /// Like [`new`](Self::new), for a connection whose first attempt failed with `error`.
@@ -93,6 +104,7 @@ impl<S: Session> ConnectionSlot<S> {
             subscriptions: SubscriptionRegistry::default(),
             in_flight: Arc::default(),
             runtime: Handle::current(),
+            suspension: SuspensionWatch::new(),
         })
     }
 
@@ -122,7 +134,8 @@ impl<S: Session> ConnectionSlot<S> {
         &self.runtime
     }
 
-    /// Returns the current session, waiting for a reconnect until `deadline`.
+    /// Returns the current session. Until `deadline`, it waits for a reconnect, and for the check that
+    /// follows a suspension of the process.
     ///
     /// # Errors
     /// `Closed` if the connection is closed. `Disconnected`, with the cause, if there is no session
@@ -133,8 +146,8 @@ impl<S: Session> ConnectionSlot<S> {
         deadline: Instant,
     ) -> Result<Arc<S>, TransportError> {
         match self.current_session() {
-            Some(session) => Ok(session),
-            None => Box::pin(self.wait_for_session(operation, deadline)).await,
+            Some(session) if !self.suspension.is_check_due() => Ok(session),
+            _ => Box::pin(self.wait_for_session(operation, deadline)).await,
         }
     }
 
@@ -156,6 +169,10 @@ impl<S: Session> ConnectionSlot<S> {
         operation: Operation,
         deadline: Instant,
     ) -> Result<Arc<S>, TransportError> {
+        if timeout_at(deadline, self.suspension.wait_for_check()).await.is_err() {
+            let detail = "nothing was sent: the broker is silent since this process was suspended";
+            return Err(TransportError::new(ErrorKind::Disconnected, operation).with_detail(detail));
+        }
         match timeout_at(deadline, self.session_after(0)).await {
             Ok(Some(session)) => Ok(session),
             Ok(None) => Err(closed_error(operation)),

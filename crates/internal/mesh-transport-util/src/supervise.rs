@@ -32,7 +32,7 @@ pub async fn supervise<S: Session, F>(
         if let Some(session) = current.take() {
             let connected_at = Instant::now();
             let reason = tokio::select! {
-                reason = session.ended() => reason,
+                reason = slot.suspension.watch(&*session) => reason,
                 () = slot.wait_until_closed() => return,
             };
             if !slot.set_phase(Phase::Disconnected(reason)) {

@@ -41,6 +41,14 @@ impl Session for FakeSession {
     fn end(&self, reason: &TransportError) {
         self.end_reason.send_replace(Some(reason.clone()));
     }
+
+    fn ping_interval(&self) -> Duration {
+        Duration::from_hours(1)
+    }
+
+    async fn ping(&self, _: tokio::time::Instant) -> Result<(), TransportError> {
+        Ok(())
+    }
 }
 
 fn connection_lost() -> TransportError {

@@ -31,7 +31,9 @@ impl Contexts {
                 .with_location(path.display())
         };
         match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| invalid(&error)),
+            Ok(bytes) => {
+                serde_json::from_str(input::decode(&path, &bytes)?).map_err(|error| invalid(&error))
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(invalid(&error)),
         }

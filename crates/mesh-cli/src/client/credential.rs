@@ -86,7 +86,7 @@ impl CredentialFiles {
         };
         let bytes = read_credential_file(&self.credential)
             .map_err(|error| connect::explain(&error.into(), &self.credential))?;
-        if str::from_utf8(&bytes).is_ok_and(|text| Identity::parse(text).is_ok()) {
+        if mesh_core::text::decode(&bytes).is_ok_and(|text| Identity::parse(text).is_ok()) {
             let hint = "pass it to --identity, and the sealed credential to --credential";
             return Err(invalid("the file is a key, not a credential".to_owned(), hint));
         }
@@ -127,5 +127,6 @@ impl CredentialFiles {
 }
 
 fn is_age_file(bytes: &[u8]) -> bool {
+    let bytes = mesh_core::text::decode(bytes).map_or(bytes, str::as_bytes);
     AGE_PREFIXES.iter().any(|prefix| bytes.trim_ascii_start().starts_with(prefix))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mesh_core::catalog;
 use mesh_core::port::ErrorKind;
-use mesh_core::tool::{ToolFailure, ToolRef};
+use mesh_core::tool::{ToolFailure, ToolRef, codes};
 use mesh_deploy::error_chain;
 use mesh_sdk::RequestError;
 use serde::Serialize;
@@ -91,7 +91,10 @@ impl CallError {
         if let Some(details) = &failure.details {
             message = format!("{message}\ndetails: {details}");
         }
-        let hint = "compare the input with the tool's schema, or check the module's log".to_owned();
+        let hint = match failure.code.as_str() {
+            codes::FAILED | codes::PANICKED => format!("check the log of {}", tool.module),
+            _ => "compare the input with the tool's schema, or check the module's log".to_owned(),
+        };
         Self { kind: CallErrorKind::ToolFailed, message, hint, failure: Some(Box::new(failure)) }
     }
 

@@ -25,17 +25,17 @@ pub(crate) struct JsonInput {
 impl JsonInput {
     /// Reads and validates the JSON. Only the whitespace around it is removed.
     pub(crate) fn read(&self) -> Result<Box<RawValue>, Failure> {
-        let bytes = match (&self.file, self.text.as_deref()) {
-            (Some(file), _) => input::read(file, MAX_BYTES)?,
-            (None, Some(input::STDIN)) => input::read(Path::new(input::STDIN), MAX_BYTES)?,
+        let text = match (&self.file, self.text.as_deref()) {
+            (Some(file), _) => input::read_text(file, MAX_BYTES)?,
+            (None, Some(input::STDIN)) => input::read_text(Path::new(input::STDIN), MAX_BYTES)?,
             (None, Some(text)) => text.into(),
             (None, None) if io::stdin().is_terminal() => "{}".into(),
             (None, None) => {
-                let piped = input::read(Path::new(input::STDIN), MAX_BYTES)?;
+                let piped = input::read_text(Path::new(input::STDIN), MAX_BYTES)?;
                 if piped.is_empty() { "{}".into() } else { piped }
             }
         };
-        serde_json::from_slice(&bytes).map_err(|error| {
+        serde_json::from_str(&text).map_err(|error| {
             let hint = r#"pass one JSON value, quoted for the shell, such as '{"name": "nut"}'"#;
             Failure::new(format!("the input is not valid JSON: {error}"), hint)
         })

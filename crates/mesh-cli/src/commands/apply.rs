@@ -204,7 +204,7 @@ impl fmt::Display for Output<'_> {
             writeln!(f, "{WARNING}deactivated{WARNING:#} {user}: no longer in the mesh files")?;
         }
         for change in &applied.pruned {
-            if let Change::Delete { broker, consumer, backlog } = change {
+            if let Change::Delete { broker, consumer, backlog, .. } = change {
                 writeln!(f, "deleted {}", describe_backlog(*broker, consumer, *backlog))?;
             }
         }

@@ -62,8 +62,7 @@ pub(crate) struct BridgeArgs {
 
 pub(crate) fn run(args: &BridgeArgs, shell: &mut Shell) -> Result<Exit, Failure> {
     let file = input::display_name(&args.file);
-    let text = String::from_utf8(input::read(&args.file, MAX_FILE_BYTES)?)
-        .map_err(|_| Failure::new("not UTF-8", "save the file as UTF-8").with_location(&file))?;
+    let text = input::read_text(&args.file, MAX_FILE_BYTES)?;
     let config = match Config::parse(&text) {
         Ok(config) => config,
         Err(ConfigError { span, message, hint }) => {

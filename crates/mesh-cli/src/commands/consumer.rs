@@ -3,7 +3,8 @@
 use std::fmt;
 
 use clap::{Args, Subcommand};
-use mesh_admin::standalone::{Discard, remove_consumer, remove_pattern};
+use mesh_admin::dead_letters::{self, Selection};
+use mesh_admin::standalone::{Discard, consumer_of, remove_consumer, remove_pattern};
 use mesh_core::event::EventPattern;
 use mesh_core::name::{ModuleName, NameError};
 use mesh_core::port::Capability;
@@ -13,6 +14,7 @@ use crate::client::Role;
 use crate::runtime::until_interrupted;
 use crate::select::{Options, Selected, UrlArgs};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
+use crate::view::changes::describe_dead_letters;
 
 /// Remove what a service that runs with MESH_URL no longer consumes.
 #[derive(Debug, Args)]
@@ -63,6 +65,13 @@ pub(crate) fn run(args: &ConsumerArgs, shell: &mut Shell) -> Result<Exit, Failur
         match pattern {
             Some(pattern) => remove_pattern(controller, module, pattern, keep, discard).await?,
             None => remove_consumer(controller, module, discard).await?,
+        }
+        let consumer = Some(consumer_of(module).consumer);
+        let stranded = Selection { consumer, event: pattern.clone(), ..Selection::default() };
+        let mut count = 0;
+        let listed = dead_letters::list(controller, &stranded, |_| count += 1).await;
+        if let Some(note) = describe_dead_letters(module.as_str(), listed.ok().map(|()| count)) {
+            shell.print_note(&note);
         }
         if pattern.is_some() && !controller.transport().capabilities().has(Capability::Reconcile) {
             shell.print_note("AMQP does not report whether the consumer had this pattern");

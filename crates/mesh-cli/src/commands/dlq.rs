@@ -1,5 +1,7 @@
 //! `mesh dlq`: inspects, replays and drops dead letters.
 
+mod replay;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
@@ -19,6 +21,7 @@ use mesh_deploy::{MeshFiles, error_chain, inspection};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
 
+use self::replay::{ReplayArgs, Withheld};
 use crate::remote::{Remote, Source, SourceArgs};
 use crate::runtime::until_interrupted;
 use crate::shell::style::{ERROR, GOOD, STRONG};
@@ -59,7 +62,9 @@ enum Command {
     /// Print the headers and bodies of dead letters.
     Show(SelectArgs),
     /// Send dead letters back to the consumers that failed, which handle them with fresh attempts.
-    Replay(ChangeArgs),
+    ///
+    /// Those of ordered modules, and those that are over 30 days old, are kept unless you pass a flag.
+    Replay(ReplayArgs),
     /// Delete dead letters permanently.
     Drop(ChangeArgs),
 }
@@ -126,7 +131,9 @@ fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
 pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Failure> {
     let (args, needs_selection) = match command {
         Command::Groups(args) | Command::List(args) | Command::Show(args) => (args, false),
-        Command::Replay(args) | Command::Drop(args) => (&args.select, !args.all),
+        Command::Replay(ReplayArgs { change: args, .. }) | Command::Drop(args) => {
+            (&args.select, !args.all)
+        }
     };
     let mut selection = Selection {
         ids: args.ids.iter().cloned().collect(),
@@ -142,16 +149,22 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
         return Err(Failure::new("no dead letters selected", hint));
     }
-    let project = match args.source.select(shell)? {
+    let source = args.source.select(shell)?;
+    let source_words = match &source {
+        Source::Direct(bus) => args.source.to_shell_words(bus),
+        Source::Remote(_) => String::new(),
+    };
+    let request = Request { command, source_words };
+    let project = match source {
         Source::Direct(Bus::Managed(project)) => project,
         Source::Direct(Bus::Standalone(bus)) => {
             return until_interrupted(bus.with_controller(async |controller| {
                 let topology = standalone::topology(controller).await?;
-                execute(command, Store::Standalone(controller, &topology), &selection, shell).await
+                execute(&request, Store::Standalone(controller, &topology), &selection, shell).await
             }));
         }
         Source::Remote(remote) => {
-            return until_interrupted(execute(command, Store::Remote(&remote), &selection, shell));
+            return until_interrupted(execute(&request, Store::Remote(&remote), &selection, shell));
         }
     };
     if let Command::Replay(_) | Command::Drop(_) = command {
@@ -162,7 +175,7 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }
-    let takes_all = matches!(command, Command::Replay(args) | Command::Drop(args) if args.all);
+    let takes_all = matches!(command, Command::Replay(ReplayArgs { change, .. }) | Command::Drop(change) if change.all);
     until_interrupted(async {
         if !takes_all {
             project.check_listing().await?;
@@ -171,10 +184,17 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         if let Some(note) = inspection::cutover_note(&project, controller.system()) {
             shell.print_note(&note);
         }
-        let result = execute(command, Store::Managed(&controller, &files), &selection, shell).await;
+        let result =
+            execute(&request, Store::Managed(&controller, &files), &selection, shell).await;
         controller.transport().close(CLOSE_TIMEOUT).await;
         result
     })
+}
+
+struct Request<'a> {
+    command: &'a Command,
+    /// The options with which a later command selects the same bus.
+    source_words: String,
 }
 
 /// Where the dead letters and the list of consumers come from.
@@ -230,7 +250,7 @@ impl<'a> Store<'a> {
 }
 
 async fn execute(
-    command: &Command,
+    Request { command, source_words }: &Request<'_>,
     store: Store<'_>,
     selection: &Selection,
     shell: &mut Shell,
@@ -266,8 +286,12 @@ async fn execute(
             };
             notes = store.list(command, selection, visit).await?;
         }
-        Command::Replay(_) => {
+        Command::Replay(args) => {
+            let mut withheld = Withheld::default();
             let visit = |entry, result: Result<(), Refusal>| {
+                if let Err(Refusal::Risky(risks)) = &result {
+                    withheld.add(&entry, risks);
+                }
                 let refusal = result.err().map(|refusal| refusal.to_string());
                 let outcome = if refusal.is_some() { "kept" } else { "replayed" };
                 exit = if refusal.is_some() { Exit::Failed } else { exit };
@@ -275,7 +299,8 @@ async fn execute(
                 printer.print(&Change { outcome, summary, refusal });
             };
             let (controller, topology) = store.direct()?;
-            dead_letters::replay(controller, topology, selection, visit).await?;
+            dead_letters::replay(controller, topology, selection, &args.accepted(), visit).await?;
+            notes.extend(withheld.advice(args, source_words));
         }
         Command::Drop(_) => {
             let visit = |entry| {

@@ -140,7 +140,7 @@ async fn run_host(args: &Up, shell: &mut Shell) -> Result<Exit, Failure> {
 fn read_token(file: Option<&Path>, has_joined: bool) -> Result<Option<Secret>, Failure> {
     let text = match file {
         Some(file) if has_joined && file != input::STDIN && !file.exists() => String::new(),
-        Some(file) => String::from_utf8_lossy(&input::read(file, MAX_DOCUMENT_BYTES)?).into_owned(),
+        Some(file) => input::read_text(file, MAX_DOCUMENT_BYTES)?,
         None => env::var(TOKEN_VARIABLE).unwrap_or_default(),
     };
     Ok(Some(text.trim()).filter(|text| !text.is_empty()).map(Secret::new))

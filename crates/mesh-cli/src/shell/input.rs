@@ -26,6 +26,18 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
     check_size(bytes, &display_name(path), max_bytes)
 }
 
+/// Like [`read`], for text.
+pub(crate) fn read_text(path: &Path, max_bytes: usize) -> Result<String, Failure> {
+    decode(path, &read(path, max_bytes)?).map(str::to_owned)
+}
+
+/// Returns the text of the file `path`, which contains `bytes`.
+pub(crate) fn decode<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str, Failure> {
+    mesh_core::text::decode(bytes).map_err(|_| {
+        Failure::new("not UTF-8", "save the file as UTF-8").with_location(display_name(path))
+    })
+}
+
 /// Returns the bytes that were read, or an error if reading failed or they exceed `max_bytes`.
 pub(super) fn check_size(
     result: io::Result<Vec<u8>>,

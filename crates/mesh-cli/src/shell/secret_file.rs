@@ -39,7 +39,7 @@ pub(crate) fn read(path: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
 /// Reads a key file, which only its owner may have access to.
 pub(crate) fn read_identity(path: &Path) -> Result<Identity, Failure> {
     let key = read(path, mesh_core::credential::MAX_DOCUMENT_BYTES)?;
-    Identity::parse(&String::from_utf8_lossy(&key)).map_err(|error| {
+    Identity::parse(input::decode(path, &key)?).map_err(|error| {
         Failure::new(error.to_string(), "use the file from `mesh operator keygen`")
             .with_location(input::display_name(path))
     })

@@ -22,6 +22,19 @@ pub(crate) fn describe_backlog(broker: BrokerKind, consumer: &ConsumerRef, backl
     format!("the {kind} of {} with a backlog of {backlog}", consumer.display_name())
 }
 
+/// Says how to save the dead letters of a consumer that is removed, unless it is known to have none.
+pub(crate) fn describe_dead_letters(name: &str, count: Option<u64>) -> Option<String> {
+    let letters = match count {
+        Some(0) => return None,
+        Some(count) => format!("{count} dead letters"),
+        None => "any dead letters".to_owned(),
+    };
+    Some(format!(
+        "{letters} of {name} stay, but can be replayed only while it consumes their events; save them \
+         with `mesh dlq show --consumer {name} --json`"
+    ))
+}
+
 /// Writes what `apply` does with a change, given these approvals.
 pub(crate) fn write_change(
     f: &mut fmt::Formatter<'_>,
@@ -76,7 +89,7 @@ pub(crate) fn write_change(
         Change::Unbind { queue, key, .. } => {
             (WARNING, "keep", format!("the binding of {queue} to {key}; {KEPT}"))
         }
-        Change::Delete { broker, consumer, backlog } => {
+        Change::Delete { broker, consumer, backlog, .. } => {
             let consumer = describe_backlog(*broker, consumer, *backlog);
             if is_approved {
                 (ERROR, "delete", consumer)
@@ -86,7 +99,14 @@ pub(crate) fn write_change(
         }
         Change::Withdraw { description } => (ERROR, "loss:", description.clone()),
     };
-    writeln!(f, "{style}{action}{style:#} {}", Printable(&object))
+    writeln!(f, "{style}{action}{style:#} {}", Printable(&object))?;
+    write_dead_letters(f, change)
+}
+
+fn write_dead_letters(f: &mut fmt::Formatter<'_>, change: &Change) -> fmt::Result {
+    let Change::Delete { consumer, dead_letters, .. } = change else { return Ok(()) };
+    let text = describe_dead_letters(&consumer.display_name(), *dead_letters);
+    text.map_or(Ok(()), |text| writeln!(f, "  {text}"))
 }
 
 pub(crate) fn write_issued(f: &mut fmt::Formatter<'_>, files: &[IssuedFile]) -> fmt::Result {

@@ -208,10 +208,11 @@ async fn list_show_replay_and_drop(project: &Project, columns: [&str; 3]) {
     if columns[0] == "rejected" {
         let file = std::fs::read_to_string(project.dir.0.join("mesh.toml")).unwrap();
         project.dir.write("mesh.toml", file + "legacy = true");
-        assert!(project.dlq(1, "replay --all").contains("dlq_audit is a legacy module"));
+        assert!(project.dlq(1, "replay --all").contains("dlq.audit is a legacy module"));
     }
     project.dir.write("audit.toml", "name = 'audit'\nversion = '1'\nconsumes = ['stock.>']");
-    let refusal = "the manifest of dlq_audit does not consume mesh.events.shop.placed";
+    let refusal = "dlq.audit does not consume mesh.events.shop.placed; add its handler again, or \
+        drop the dead letter";
     assert_eq!(project.dlq(1, "replay --all"), format!("kept {audit_id}: {refusal}\n"));
     assert!(project.dlq(2, "drop").contains("--all"));
     assert_eq!(

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome,
+    DedupKey, DedupStatus, DedupStore, Fingerprint, RunFailure, RunHistory, RunKey, RunOutcome,
 };
 use mesh_core::time::Timestamp;
 use mesh_testkit::expect::expect_soon;
@@ -21,6 +21,13 @@ use tokio::process::Command;
 
 /// The environment variable that gives a child process the location of the store.
 const LOCATION: &str = "MESH_TEST_DEDUP_LOCATION";
+
+/// It uses the sign bit and both halves.
+const FINGERPRINT: Fingerprint = Fingerprint::from_bits(-0x0123_4567_89ab_cdef);
+/// The outcome of each successful run in the suite.
+pub const SUCCEEDED: RunOutcome = RunOutcome::Succeeded(FINGERPRINT);
+/// The status after [`SUCCEEDED`], which has the same fingerprint.
+pub const PROCESSED: DedupStatus = DedupStatus::Processed(FINGERPRINT);
 
 /// The storage for one case.
 #[async_trait]
@@ -125,9 +132,9 @@ pub async fn history_survives_reopen_until_success<H: DedupHarness>() {
         history = history.after(outcome).unwrap();
         assert_eq!(begin(&store, &key(1)).await, DedupStatus::Changed(history.clone()));
     }
-    open(&harness).await.finish(&key(1), RunOutcome::Succeeded).await.unwrap();
+    open(&harness).await.finish(&key(1), SUCCEEDED).await.unwrap();
     let store = open(&harness).await;
-    assert_eq!(store.begin(&key(1), &history).await.unwrap(), DedupStatus::Processed);
+    assert_eq!(store.begin(&key(1), &history).await.unwrap(), PROCESSED);
     assert_eq!(status(&*store, 2).await, DedupStatus::Changed(RunHistory::default()));
 }
 
@@ -140,9 +147,9 @@ pub async fn replay_has_separate_history_and_shares_success<H: DedupHarness>() {
         assert_eq!(begin(&store, &run).await, DedupStatus::Started);
         store.finish(&run, failure()).await.unwrap();
     }
-    store.finish(&replay(3), RunOutcome::Succeeded).await.unwrap();
+    store.finish(&replay(3), SUCCEEDED).await.unwrap();
     for run in [key(1), replay(4)] {
-        assert_eq!(begin(&store, &run).await, DedupStatus::Processed);
+        assert_eq!(begin(&store, &run).await, PROCESSED);
     }
 }
 
@@ -150,7 +157,7 @@ pub async fn replay_has_separate_history_and_shares_success<H: DedupHarness>() {
 pub async fn every_key_component_is_significant<H: DedupHarness>() {
     let harness = H::create().await;
     let store = open(&harness).await;
-    store.finish(&key(1), RunOutcome::Succeeded).await.unwrap();
+    store.finish(&key(1), SUCCEEDED).await.unwrap();
     let others = [
         DedupKey { consumer: "n2_audit".parse().unwrap(), ..key(1).key },
         DedupKey { handler: filter("mail.*"), ..key(1).key },
@@ -177,8 +184,8 @@ pub async fn run_of_live_owner_is_not_changed_by_others<H: DedupHarness>() {
         assert_eq!(begin(&second, &key(1)).await, DedupStatus::Running);
     }
     assert_eq!(Some(history(&*first, 1).await), RunHistory::default().after(failure()));
-    first.finish(&key(1), RunOutcome::Succeeded).await.unwrap();
-    assert_eq!(begin(&second, &key(1)).await, DedupStatus::Processed);
+    first.finish(&key(1), SUCCEEDED).await.unwrap();
+    assert_eq!(begin(&second, &key(1)).await, PROCESSED);
 }
 
 /// A store that is dropped does not look like a crash.
@@ -203,14 +210,14 @@ pub async fn concurrent_owners_start_each_event_once<H: DedupHarness>() {
         (0..300).map(move |event| async move {
             let started = begin(store, &key(event)).await == DedupStatus::Started;
             if started {
-                store.finish(&key(event), RunOutcome::Succeeded).await.unwrap();
+                store.finish(&key(event), SUCCEEDED).await.unwrap();
             }
             usize::from(started)
         })
     });
     assert_eq!(join_all(calls).await.into_iter().sum::<usize>(), 300);
     for event in 0..300 {
-        assert_eq!(status(&*stores[0], event).await, DedupStatus::Processed);
+        assert_eq!(status(&*stores[0], event).await, PROCESSED);
     }
 }
 

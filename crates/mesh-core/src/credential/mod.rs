@@ -56,6 +56,7 @@ use crate::json::{JsonError, JsonErrorKind, JsonText, Members, ValueError, expec
 use crate::name::{
     ConsumerName, EventName, InstanceName, ModuleName, NameError, NodeName, TokenId,
 };
+use crate::text;
 
 /// The maximum size of a credential document or enrolment token, in bytes.
 pub const MAX_DOCUMENT_BYTES: usize = 64 * 1024;
@@ -154,6 +155,9 @@ impl Document {
     pub fn parse(document: impl AsRef<[u8]>) -> Result<Self, CredentialError> {
         let document = document.as_ref();
         check_size(document)?;
+        let text = text::decode(document)
+            .map_err(|cause| error(DOCUMENT, CredentialErrorKind::Encoding(cause)))?;
+        let document = text.as_bytes();
         let start = document.iter().position(|b| !b.is_ascii_whitespace());
         match start.map(|start| document[start]) {
             Some(b'{') => {}
@@ -165,12 +169,7 @@ impl Document {
                     .map_err(|_| error(DOCUMENT, json_error(JsonErrorKind::Unexpected, 0)))?;
                 return Bootstrap::from_url(&text).map(Self::Bootstrap);
             }
-            _ => {
-                let text = std::str::from_utf8(document).map_err(|cause| {
-                    error(DOCUMENT, json_error(JsonErrorKind::NotUtf8, cause.valid_up_to()))
-                })?;
-                return Bootstrap::from_url(text.trim_ascii()).map(Self::Bootstrap);
-            }
+            _ => return Bootstrap::from_url(text.trim_ascii()).map(Self::Bootstrap),
         }
         let fields = FieldReader::new(document)?;
         let scoped = ["kind", "fingerprint", "ca", "creds", "node", "module", "name"];
@@ -892,6 +891,9 @@ pub enum CredentialErrorKind {
         /// The actual length in bytes.
         found: usize,
     },
+    /// The input is not UTF-8.
+    #[error("{0}")]
+    Encoding(text::NotUtf8),
     /// The input is invalid JSON or has a duplicate key.
     #[error("{0}")]
     Json(JsonError),

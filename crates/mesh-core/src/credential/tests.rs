@@ -134,13 +134,17 @@ fn explicit_kind_selects_required_fields() {
 
 #[test]
 fn bootstrap_and_scoped_documents_are_distinct() {
-    for text in ["tls://u:p@h", " tls://u:p@h\n", "\"tls://u:p@h\"", r#"{"url":"tls://u:p@h"}"#] {
+    for text in
+        ["\u{feff}tls://u:p@h", " tls://u:p@h\n", "\"tls://u:p@h\"", r#"{"url":"tls://u:p@h"}"#]
+    {
         assert!(Bootstrap::parse(text).is_ok(), "{text}");
         assert_eq!(parse_error(text), ("document", CredentialErrorKind::Unscoped));
     }
     let scoped = module("tls://u:p@h").unwrap().to_document().unwrap();
     let error = Bootstrap::parse(scoped.expose()).unwrap_err();
     assert_eq!(error.kind, CredentialErrorKind::Scoped);
+    Credential::parse(format!("\u{feff}{}", scoped.expose())).unwrap();
+    assert!(Credential::parse(b"\xff\xfe{\0}\0").unwrap_err().to_string().contains("not UTF-8"));
 }
 
 #[test]

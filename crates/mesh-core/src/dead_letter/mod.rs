@@ -40,6 +40,7 @@ mod failure;
 mod tests;
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use crate::event::encode_header;
 use crate::message::{
@@ -96,11 +97,13 @@ pub enum DeadLetterReason {
     AgedOut,
     /// The unsettled event kept a nearly full stream from being trimmed.
     Evicted,
+    /// The consumer has already handled a different event with the same name and ID.
+    Conflict,
 }
 
 impl DeadLetterReason {
     /// All reasons.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::MaxDeliver,
         Self::MaxAttempts,
         Self::Crashed,
@@ -109,6 +112,7 @@ impl DeadLetterReason {
         Self::Unverifiable,
         Self::AgedOut,
         Self::Evicted,
+        Self::Conflict,
     ];
 
     /// Returns the value of the `x-dead-reason` header.
@@ -123,6 +127,7 @@ impl DeadLetterReason {
             Self::Unverifiable => "unverifiable",
             Self::AgedOut => "aged-out",
             Self::Evicted => "evicted",
+            Self::Conflict => "conflict",
         }
     }
 }
@@ -130,6 +135,10 @@ impl DeadLetterReason {
 impl_display!(DeadLetterReason);
 
 impl DeadLetter {
+    /// The age up to which stores are expected to remember an event's other handlers, so that a replay
+    /// runs only the one that failed: 30 days.
+    pub const SAFE_REPLAY_AGE: Duration = Duration::from_hours(30 * 24);
+
     /// Returns the deduplication ID `<epoch in ms>.<consumer>.<sequence>`, if there is a sequence.
     #[must_use]
     pub fn publish_id(&self, epoch: Timestamp) -> Option<PublishId> {

@@ -92,6 +92,12 @@ pub trait Administration: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
+    /// Returns whether the subscribers of `consumer` take turns through a lock. On a standalone bus on
+    /// AMQP, nothing else shows that it is ordered. Default: `false`.
+    async fn has_order_lock(&self, _consumer: &ConsumerRef) -> Result<bool, TransportError> {
+        Ok(false)
+    }
+
     /// Deletes the consumer of a module that has left the mesh. Returns `true` if it existed.
     ///
     /// - `retire_removes_consumer`: other consumers are unaffected.

@@ -21,6 +21,7 @@ pub struct Connection {
     log: Option<Arc<dyn LogAdministration>>,
     dedup_store: Option<Arc<dyn DedupStore>>,
     broker: Option<Arc<str>>,
+    account: Option<Arc<str>>,
     system: &'static str,
 }
 
@@ -38,6 +39,7 @@ impl Connection {
             log: None,
             dedup_store: None,
             broker: None,
+            account: None,
             system: "mesh",
         }
     }
@@ -92,6 +94,13 @@ impl Connection {
         self
     }
 
+    /// Sets the [account](Self::account).
+    #[must_use]
+    pub fn with_account(mut self, account: Option<&str>) -> Self {
+        self.account = account.map(Arc::from);
+        self
+    }
+
     /// Sets the name of the [messaging system](Self::system).
     #[must_use]
     pub fn with_system(mut self, system: &'static str) -> Self {
@@ -112,6 +121,13 @@ impl Connection {
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
         self.broker.as_deref()
+    }
+
+    /// Returns the NATS account that the server has named for the login. It has its own streams,
+    /// although it shares the server's address with other accounts.
+    #[must_use]
+    pub fn account(&self) -> Option<&str> {
+        self.account.as_deref()
     }
 
     /// Returns the value for OpenTelemetry's `messaging.system`: `nats`, `rabbitmq`, or

@@ -257,11 +257,12 @@ pub struct Reason {
 impl Reason {
     const MAX_BYTES: usize = 512;
     /// The kinds that a subscriber can report. The others come from the broker.
-    const PREFIXES: [DeadLetterReason; 4] = [
+    const PREFIXES: [DeadLetterReason; 5] = [
         DeadLetterReason::Undecodable,
         DeadLetterReason::Unverifiable,
         DeadLetterReason::MaxAttempts,
         DeadLetterReason::Crashed,
+        DeadLetterReason::Conflict,
     ];
 
     /// Creates a reason from `text`, sanitising and truncating it.
@@ -309,6 +310,13 @@ impl Reason {
     #[must_use]
     pub fn crashed(text: impl AsRef<str>) -> Self {
         Self::with_kind(DeadLetterReason::Crashed, text.as_ref())
+    }
+
+    /// Creates the reason for an event whose ID belongs to another one. Its [`kind`](Self::kind) is
+    /// `conflict`.
+    #[must_use]
+    pub fn conflict(text: impl AsRef<str>) -> Self {
+        Self::with_kind(DeadLetterReason::Conflict, text.as_ref())
     }
 
     /// Sets the number of times that the handler ran.

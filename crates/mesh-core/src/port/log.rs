@@ -117,6 +117,8 @@ pub struct AckFloor {
     pub filters: Vec<Filter>,
     /// The consumer needs no message with this or a lower sequence number.
     pub sequence: u64,
+    /// The consumer has delivered no message with a higher sequence number.
+    pub delivered: u64,
     /// The time of the consumer's latest acknowledgement, if the broker reports it.
     pub last_ack: Option<Timestamp>,
     /// The number of unsettled messages, whether or not they have been delivered.

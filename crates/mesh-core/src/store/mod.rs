@@ -3,6 +3,7 @@
 //! [`DedupStore`] deduplicates redelivered events. [`KeyValue`] holds the state that a realm's
 //! gateways share.
 
+mod fingerprint;
 mod key_value;
 
 #[cfg(test)]
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+pub use fingerprint::Fingerprint;
 pub use key_value::{
     BucketName, BucketNameError, Change, Changes, Entry, KeyValue, Precondition, RemoveOutcome,
     Revision, StoreKey, StoreKeyError, WriteOutcome,
@@ -86,12 +88,20 @@ pub struct RunFailure {
 /// How a handler run ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RunOutcome {
-    /// The handler processed the event.
-    Succeeded,
+    /// The handler processed the event, which has this fingerprint.
+    Succeeded(Fingerprint),
     /// The handler returned an error, panicked or timed out.
     Failed(RunFailure),
     /// The handler was stopped by a shutdown. This uses no attempt.
     Cancelled,
+}
+
+impl RunOutcome {
+    /// Returns the fingerprint of a success.
+    #[must_use]
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        if let Self::Succeeded(fingerprint) = self { Some(*fingerprint) } else { None }
+    }
 }
 
 impl RunHistory {
@@ -99,7 +109,7 @@ impl RunHistory {
     #[must_use]
     pub fn after(self, outcome: RunOutcome) -> Option<Self> {
         match outcome {
-            RunOutcome::Succeeded => None,
+            RunOutcome::Succeeded(_) => None,
             RunOutcome::Failed(failure) => Some(Self {
                 failures: self.failures.saturating_add(1),
                 last_failure: Some(failure),
@@ -115,8 +125,8 @@ impl RunHistory {
 pub enum DedupStatus {
     /// The run is recorded as started, and the handler may run.
     Started,
-    /// The handler has processed the event.
-    Processed,
+    /// The handler has processed an event with this key, and this is the fingerprint of that success.
+    Processed(Fingerprint),
     /// Another process that shares the store is running the handler for this event.
     Running,
     /// The history differs from the expected one, so no run was started.

@@ -59,5 +59,5 @@ fn failure_clears_interruptions_and_cancellation_uses_no_attempt() {
         failed,
         RunHistory { failures: 3, last_failure: Some(failure), ..RunHistory::default() }
     );
-    assert_eq!(failed.after(RunOutcome::Succeeded), None);
+    assert_eq!(failed.after(RunOutcome::Succeeded(Fingerprint::UNKNOWN)), None);
 }

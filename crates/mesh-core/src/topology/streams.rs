@@ -12,7 +12,6 @@ use crate::text::impl_display;
 use crate::time::Timestamp;
 
 const MIB: u64 = 1024 * 1024;
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const DEDUPLICATION_WINDOW: Duration = Duration::from_secs(120);
 /// How long the events of a killed process wait. On a cluster, this must outlast an election, during
 /// which progress reports are lost.
@@ -179,12 +178,14 @@ impl Topology {
         self
     }
 
-    /// Sets the size, maximum age and per-subject limit of the EVENTS stream.
+    /// Sets the limits of EVENTS, and the size of EVENTS_DEAD.
     #[must_use]
     pub fn with_event_limits(mut self, limits: EventLimits) -> Self {
         for stream in &mut self.streams {
-            if stream.name == StreamName::Events {
-                *stream = stream.clone().with_limits(limits);
+            match stream.name {
+                StreamName::Events => *stream = stream.clone().with_limits(limits),
+                StreamName::EventsDead => stream.max_bytes = limits.max_dead_letter_bytes,
+                _ => {}
             }
         }
         self
@@ -301,7 +302,8 @@ fn default_stream(name: StreamName) -> StreamSpec {
         }
         // A dead letter holds a whole event plus its own headers.
         StreamName::EventsDead => {
-            StreamSpec { max_age: Some(30 * DAY), max_message_bytes: None, ..spec }
+            let max_bytes = EventLimits::default().max_dead_letter_bytes;
+            StreamSpec { max_bytes, max_message_bytes: None, ..spec }
         }
         // A consumer has three subjects here, so it can occupy at most 6 MiB.
         StreamName::Advisories => StreamSpec {
@@ -483,7 +485,7 @@ impl StreamSpec {
     }
 }
 
-/// The limits of the EVENTS stream (protocol §2).
+/// The limits of the streams for events and for dead letters (protocol §2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EventLimits {
@@ -496,6 +498,9 @@ pub struct EventLimits {
     /// The number of stored events per subject, above which new events on that subject are
     /// rejected. Default: 250,000. It has no effect on RabbitMQ.
     pub max_messages_per_subject: u64,
+    /// The space for dead letters in bytes, at least [`MIN_BYTES`](Self::MIN_BYTES). Default: 256 MiB.
+    /// They stay until they are replayed or dropped.
+    pub max_dead_letter_bytes: u64,
     /// Whether publishers may send batches, on a bus where that is faster. Default: `true`.
     pub batches: bool,
 }
@@ -513,6 +518,7 @@ impl Default for EventLimits {
             max_bytes: 1024 * 1024 * 1024,
             max_age: Self::MAX_AGE,
             max_messages_per_subject: 250_000,
+            max_dead_letter_bytes: 256 * MIB,
             batches: true,
         }
     }

@@ -110,8 +110,8 @@ async fn wait_until_drained(old: &Deployment, controller: &Connection) -> Result
         if !was_drained && Instant::now() >= deadline {
             let listed = remaining[..remaining.len().min(LISTED)].join(", ");
             let message = format!("cannot move to a cluster: the bus is not drained: {listed}");
-            let hint = "stop the publishers, let the consumers catch up, and use `mesh dlq replay` \
-                        or `mesh dlq drop`; when `mesh status` shows nothing left, try again";
+            let hint = "stop the publishers, let the consumers catch up, and replay or drop \
+                        the dead letters as docs/guides/dead-letters.md describes; when `mesh status` shows nothing left, try again";
             return Err(Error::refused(message, hint));
         }
         sleep(POLL_INTERVAL).await;

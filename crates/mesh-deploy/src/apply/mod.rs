@@ -254,11 +254,9 @@ impl Project {
         }
         let files = transition::after_failure(current, &restored)?;
         let mut plan = self.plan_from(current, files).await?;
-        // The events of a pattern that only the failed release had go with it. That takes `Prune`,
-        // which must not extend to anything else.
-        plan.changes
-            .retain(|change| matches!(change, Change::Update(_)) || change.is_approved(&[]));
-        self.apply_to_brokers(&plan, &[Approval::Prune, Approval::Widen]).await
+        // A pattern that only the failed release had stays on the consumer while it has events.
+        plan.changes.retain(|change| change.is_approved(&[]));
+        self.apply_to_brokers(&plan, &[Approval::Widen]).await
     }
 
     /// Plans `files`, provided that `expected` is still what has been applied.
@@ -583,7 +581,9 @@ impl BrokerUpdate<'_> {
 
     async fn prune(&mut self) -> Result<()> {
         for change in self.approved_changes() {
-            let Change::Delete { broker: kind, consumer, .. } = change else { continue };
+            let Change::Delete { broker: kind, consumer, dead_letters, .. } = change else {
+                continue;
+            };
             let Some(broker) = self.new.brokers.get(kind) else { continue };
             if self.applied.pruned.is_empty() {
                 self.begin(Step::Prune);
@@ -598,7 +598,12 @@ impl BrokerUpdate<'_> {
                     "run this command again",
                 )
             })?;
-            self.applied.pruned.push(Change::Delete { broker: kind, consumer, backlog });
+            self.applied.pruned.push(Change::Delete {
+                broker: kind,
+                consumer,
+                backlog,
+                dead_letters,
+            });
         }
         Ok(())
     }

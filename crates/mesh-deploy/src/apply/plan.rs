@@ -8,8 +8,10 @@
 //! 3. List the changes that follow from the files alone ([`Plan::new`]).
 //! 4. Add the differences from each broker.
 //! 5. Add a loss for each backlog that a moved or renamed module would leave behind.
+//! 6. Count the dead letters of the consumers that can be deleted.
 
 use futures_util::future::BoxFuture;
+use mesh_admin::dead_letters;
 use mesh_core::name::ConsumerName;
 use mesh_core::topology::StreamName;
 use mesh_manifest::{AssignedModule, Mesh};
@@ -21,6 +23,7 @@ use crate::broker::context::{Account, Role};
 use crate::broker::transition::{Facts, Move, Transition};
 use crate::broker::{Broker, Review, streams};
 use crate::change::{Approval, Change};
+use crate::connect;
 use crate::cutover::target;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -136,6 +139,24 @@ impl Plan {
             }
         }
         self.changes.extend(losses.into_iter().map(|description| Change::Withdraw { description }));
+    }
+
+    /// Leaves the counts unknown if the dead letters cannot be read now, or not safely.
+    async fn count_dead_letters(&mut self) {
+        let project = &self.new.project;
+        let has_deletions = self.changes.iter().any(|it| matches!(it, Change::Delete { .. }));
+        if !has_deletions || project.check_listing().await.is_err() {
+            return;
+        }
+        let Ok(controller) = project.connect().await else { return };
+        let counts = dead_letters::count_by_consumer(&controller).await;
+        connect::close(controller).await;
+        let Ok(counts) = counts else { return };
+        for change in &mut self.changes {
+            if let Change::Delete { consumer, dead_letters, .. } = change {
+                *dead_letters = Some(counts.get(consumer).copied().unwrap_or(0));
+            }
+        }
     }
 
     /// Returns whether the plan names a target, and changes nothing that modules need on RabbitMQ.
@@ -316,6 +337,7 @@ impl Project {
             }
             plan.add(streams::compare(plan.transition(), facts).await?);
             plan.check_orphans();
+            plan.count_dead_letters().await;
             Ok(plan)
         })
     }
@@ -578,7 +600,16 @@ mod tests {
         let consumer = ConsumerRef::new(StreamName::Events, "n1_a".parse().unwrap());
         let unbind = |is_foreign| Change::Unbind { queue: "q".into(), key: "k".into(), is_foreign };
         for (change, required, is_automatic) in [
-            (Change::Delete { broker: BrokerKind::Amqp, consumer, backlog: 0 }, None, false),
+            (
+                Change::Delete {
+                    broker: BrokerKind::Amqp,
+                    consumer,
+                    backlog: 0,
+                    dead_letters: None,
+                },
+                None,
+                false,
+            ),
             (unbind(true), None, false),
             (unbind(false), None, true),
             (Change::Withdraw { description: String::new() }, Some(Approval::Prune), false),

@@ -49,7 +49,12 @@ pub(crate) async fn compare(transition: Transition<'_>, facts: Facts) -> Result<
         for found in report.unmanaged {
             if let Resource::Consumer(consumer) = found.object {
                 let backlog = found.pending.unwrap_or(0);
-                changes.push(Change::Delete { broker: BrokerKind::Nats, consumer, backlog });
+                changes.push(Change::Delete {
+                    broker: BrokerKind::Nats,
+                    consumer,
+                    backlog,
+                    dead_letters: None,
+                });
             }
         }
     }

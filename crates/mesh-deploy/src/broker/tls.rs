@@ -42,12 +42,11 @@ pub(crate) struct Pem {
 impl Pem {
     /// Returns `None` if the file is missing or has no certificate.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>> {
-        let bytes = match read::regular(path, MAX_PEM_BYTES) {
+        let text = match read::text(path, MAX_PEM_BYTES) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            bytes => bytes.map_err(Error::io(path))?,
+            text => text.map_err(Error::io(path))?,
         };
-        let text = String::from_utf8_lossy(&bytes).into_owned();
-        Ok(certificate_fingerprint(&bytes).map(|fingerprint| Self { text, fingerprint }))
+        Ok(certificate_fingerprint(text.as_bytes()).map(|fingerprint| Self { text, fingerprint }))
     }
 
     fn require(path: &Path) -> Result<Self> {
@@ -67,8 +66,8 @@ impl Pem {
                 Error::invalid(error, "provide a certificate and its unencrypted key")
             })?;
         if key != certificate {
-            let bytes = read::regular(&key, MAX_PEM_BYTES).map_err(Error::io(&key))?;
-            pem.text = format!("{}\n{}", pem.text, String::from_utf8_lossy(&bytes));
+            let text = read::text(&key, MAX_PEM_BYTES).map_err(Error::io(&key))?;
+            pem.text = format!("{}\n{text}", pem.text);
         }
         Ok(pem)
     }
@@ -83,8 +82,7 @@ impl Pem {
 /// may also hold a private key.
 pub(crate) fn read_authorities(path: &Path) -> Result<ServerTrust> {
     const END: &str = "-----END CERTIFICATE-----";
-    let text = read::regular(path, MAX_PEM_BYTES).map_err(Error::io(path))?;
-    let text = String::from_utf8_lossy(&text);
+    let text = read::text(path, MAX_PEM_BYTES).map_err(Error::io(path))?;
     let bodies = text.split(ServerTrust::PEM_BEGIN).skip(1).filter_map(|it| it.split_once(END));
     let pem: String =
         bodies.map(|(body, _)| format!("{}{body}{END}\n", ServerTrust::PEM_BEGIN)).collect();

@@ -320,11 +320,7 @@ impl MeshFiles {
 }
 
 pub(crate) fn read_text(path: &Path) -> Result<String, String> {
-    let bytes = read::regular(path, MAX_FILE_BYTES).map_err(|error| error.to_string())?;
-    if bytes.len() > MAX_FILE_BYTES {
-        return Err(format!("file is larger than {MAX_FILE_BYTES} bytes"));
-    }
-    String::from_utf8(bytes).map_err(|_| "not UTF-8".to_owned())
+    read::text(path, MAX_FILE_BYTES).map_err(|error| error.to_string())
 }
 
 fn invalid_mesh_file(errors: &Diagnostics) -> Error {

@@ -203,7 +203,7 @@ fn one_listed_server_is_a_single_server_and_three_are_a_cluster() {
     );
     let bus = parse_bus(CLUSTER).unwrap();
     assert_eq!(bus.servers[2].admin.to_string(), "10.0.0.3:6223");
-    assert_eq!(bus.sync_interval, SyncInterval::Every(Duration::from_secs(120)));
+    assert_eq!(bus.sync_interval, SyncInterval::Always);
 }
 
 #[test]
@@ -244,5 +244,17 @@ fn mesh_on_amqp_has_nats_only_once_it_names_a_target() {
     ] {
         let error = parse(keys).unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn dead_letters_get_their_setting_or_what_the_file_store_leaves() {
+    for (lines, expected_mib) in [
+        (String::new(), 256),
+        (format!("events.max_dead_letter_bytes = {}", 1 << 30), 1024),
+        (format!("limits.file_store = {}", 1344 << 20), 64),
+        (format!("limits.file_store = {}", 1400 << 20), 120),
+    ] {
+        assert_eq!(parse_bus(&lines).unwrap().events.max_dead_letter_bytes, expected_mib << 20);
     }
 }

@@ -1,7 +1,8 @@
 //! The default deduplication store of a module, in the state directory.
 
 use std::ffi::OsString;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use mesh_core::name::{InstanceName, NodeName};
 use mesh_core::port::Connection;
 use mesh_core::store::StoreErrorKind;
 use mesh_store::{OpenError, Store, StoreOptions};
+use siphasher::sip::SipHasher13;
 
 use super::{ConnectError, Origin};
 
@@ -30,7 +32,10 @@ pub(super) async fn attach_store(
     let cause = match configured.or_else(move || default_directory(env)) {
         None => "the user has no home directory".to_owned(),
         Some(state) => {
-            match open(&connection, directory(&state, &mesh, &file, origin), &file).await {
+            let dir = directory(&state, &mesh, &file, origin);
+            // A credential's mesh ID already tells accounts apart.
+            let account = connection.account().filter(|_| origin == Origin::Url);
+            match open(&connection, dir, &file, account).await {
                 Ok(store) => return Ok(connection.with_dedup_store(Arc::new(store))),
                 Err(error) if is_default && is_unwritable(&error) => error.to_string(),
                 Err(error) => return Err(error),
@@ -70,15 +75,39 @@ fn directory(state: &Path, mesh: &InstanceName, file: &str, origin: Origin) -> P
     }
 }
 
-async fn open(connection: &Connection, dir: PathBuf, file: &str) -> Result<Store, ConnectError> {
+async fn open(
+    connection: &Connection,
+    dir: PathBuf,
+    file: &str,
+    account: Option<&str>,
+) -> Result<Store, ConnectError> {
+    let path = prepare(&dir, file, account);
+    let path = path.map_err(|cause| ConnectError::StateDirectory { path: dir, cause })?;
+    Ok(Store::open(path, Arc::clone(connection.clock()), StoreOptions::default()).await?)
+}
+
+/// Creates the directory of an account's store, and returns the store's path.
+///
+/// The accounts of a server have the same address, and may use the same event IDs. The first one to
+/// open a store claims it, and each other one gets a subdirectory.
+fn prepare(dir: &Path, file: &str, account: Option<&str>) -> io::Result<PathBuf> {
     let mut builder = DirBuilder::new();
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    if let Err(cause) = builder.recursive(true).create(&dir) {
-        return Err(ConnectError::StateDirectory { path: dir, cause });
+    builder.recursive(true).create(dir)?;
+    let Some(account) = account else { return Ok(dir.join(file)) };
+
+    // An account's name can contain any character.
+    let id = format!("account-{:016x}", SipHasher13::new().hash(account.as_bytes()));
+    let claim = dir.join(format!("{file}-account"));
+    let mut claim = File::options().read(true).append(true).create(true).open(claim)?;
+    claim.lock()?;
+    match io::read_to_string(&claim)?.as_str() {
+        "" => claim.write_all(id.as_bytes()).and_then(|()| claim.sync_all())?,
+        owner if owner == id => {}
+        _ => return prepare(&dir.join(id), file, None),
     }
-    let clock = Arc::clone(connection.clock());
-    Ok(Store::open(dir.join(file), clock, StoreOptions::default()).await?)
+    Ok(dir.join(file))
 }
 
 fn is_unwritable(error: &ConnectError) -> bool {
@@ -182,6 +211,19 @@ mod tests {
         assert!(find(Origin::Url).ends_with("5671-h-1"));
         create("5673-h-1");
         assert!(find(Origin::Credential).ends_with("5671-h-1"));
+    }
+
+    #[test]
+    fn first_account_keeps_the_store_and_others_get_their_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |account| prepare(dir.path(), "mail.db", account).unwrap();
+        let existing = path(None);
+        let stores = || [Some("production"), Some("../staging"), Some("$G"), None].map(path);
+        let [first, second, third, unknown] = stores();
+        assert_eq!([&first, &unknown], [&existing; 2]);
+        assert!(second != first && third != first && second != third);
+        assert_eq!(second.parent().unwrap().parent().unwrap(), dir.path());
+        assert_eq!(stores(), [first, second, third, unknown]);
     }
 
     #[test]

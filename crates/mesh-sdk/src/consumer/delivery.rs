@@ -6,6 +6,7 @@ use mesh_core::event::Event;
 use mesh_core::message::names;
 use mesh_core::name::ConsumerName;
 use mesh_core::port::{Delivery, Reason};
+use mesh_core::store::Fingerprint;
 use mesh_core::subject::Subject;
 use mesh_core::topology::MeshSubject;
 
@@ -18,6 +19,7 @@ pub(super) struct DecodedEvent {
     /// `<module>.<event>`
     pub(super) name: Subject,
     pub(super) event: ReceivedEvent,
+    pub(super) fingerprint: Fingerprint,
     /// The ID of the replay, if the event is a replayed dead letter.
     pub(super) replay: Option<u64>,
 }
@@ -38,6 +40,7 @@ pub(super) fn decode(delivery: &Delivery, consumer: ConsumerName) -> Result<Deco
     let replay_id = || message.headers().value(names::REPLAY_ID.as_str())?.parse().ok();
     Ok(DecodedEvent {
         name: Subject::new(format!("{module}.{name}")).map_err(|error| undecodable(&error))?,
+        fingerprint: Fingerprint::of(&event),
         event: ReceivedEvent {
             module,
             sender_verified: delivery.is_sender_verified(),

@@ -21,7 +21,7 @@
 //! | 4 | The store has recorded the start ([`Runner`]) | A success is not repeated, and a crash is counted |
 //! | 5 | The broker is closing, or the delivery is revoked; this ends every wait | No event starts that another process may hold, and no attempt is used |
 //! | 6 | The broker has stored the failure record | A failed event is never just dropped |
-//! | 7 | Every matching handler has succeeded | An acknowledged event needs no further run |
+//! | 7 | Every matching handler has succeeded for this ID, and at least one for this event | An acknowledged event needs no further run, and was not mistaken for another |
 //!
 //! The process reports progress for every event that it holds. Retries on an ordered consumer stay
 //! in the process, because a successor starts only when it can hold every unsettled event.
@@ -61,6 +61,8 @@ const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(10);
 /// The number of instants in each interval at which progress is reported.
 const PROGRESS_BURSTS: u32 = 4;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const CONFLICT: &str = "a different event with this name and ID has already been handled; publish \
+    this one under a new ID";
 const REQUEUE: AckKind = AckKind::Nak { delay: None };
 
 /// The metric labels of one consumed pattern.
@@ -232,9 +234,10 @@ impl Dispatcher {
                 self.record_failure(reason, task).await?;
                 let message = task.delivery.message();
                 let id = Printable(message.headers().value(EVENT_ID).unwrap_or_default());
+                let error = Printable(reason.as_str());
                 let reason = reason.kind();
                 tracing::warn!(consumer = %self.consumer().display_name(),
-                    subject = %message.subject(), event = %id, %reason,
+                    subject = %message.subject(), event = %id, %reason, %error,
                     "dead-lettering an event");
                 labels.with("mesh.reason", reason.as_str()).increment(observe::DEAD_LETTERED);
             }
@@ -360,17 +363,19 @@ impl Dispatcher {
         let is_last_delivery = task.delivery.info().is_last_delivery();
         let mut earliest_retry: Option<Duration> = None;
         let mut first_failure = None;
+        let mut conflicts = 0;
         for Match { handler, ticket } in matches {
             let state = match ticket {
                 None => self.runner.run(handler, decoded, self.circumstance(handler), task).await?,
                 Some(Ok(ticket)) => {
                     self.run_in_order(handler, decoded, ticket, labels, task).await?
                 }
-                // The function that computes the ordering key has panicked.
+                // The event has no ordering key.
                 Some(Err(reason)) => HandlerState::Failed(reason.clone()),
             };
             match state {
                 HandlerState::Processed => {}
+                HandlerState::Conflict => conflicts += 1,
                 // The broker would not redeliver the event.
                 HandlerState::Retry { error, .. } if is_last_delivery => {
                     first_failure.get_or_insert(Reason::max_attempts(error));
@@ -388,6 +393,10 @@ impl Dispatcher {
         Ok(match (earliest_retry, first_failure) {
             (Some(delay), _) => AckKind::Nak { delay: Some(delay) },
             (None, Some(reason)) => AckKind::Terminate(reason),
+            // A correction conflicts only for the handlers that had accepted the wrong event.
+            (None, None) if conflicts == matches.len() => {
+                AckKind::Terminate(Reason::conflict(CONFLICT))
+            }
             (None, None) => AckKind::Ack,
         })
     }

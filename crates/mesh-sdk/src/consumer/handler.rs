@@ -119,6 +119,8 @@ pub(super) fn matches(pattern: &EventPattern, name: &Subject) -> bool {
 #[derive(Debug)]
 pub(super) enum HandlerState {
     Processed,
+    /// The handler has processed a different event with the same ID, and does not run for this one.
+    Conflict,
     /// The handler failed and has attempts left.
     Retry {
         delay: Duration,

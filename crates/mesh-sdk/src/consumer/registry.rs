@@ -155,8 +155,8 @@ impl Registry {
         }
         let ticket = handler.key_fn.as_ref().map(|key_fn| {
             catch_unwind(AssertUnwindSafe(|| key_fn(&decoded.event)))
+                .unwrap_or_else(|_| Err(Reason::new("the ordering key function panicked")))
                 .map(|key| self.order.join(key, Some(sequence)))
-                .map_err(|_| Reason::new("the ordering key function panicked"))
         });
         Some(Match { handler: Arc::clone(handler), ticket })
     }

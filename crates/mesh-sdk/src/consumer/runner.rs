@@ -10,7 +10,7 @@
 //! | `begin` returns | Meaning | Next step |
 //! |---|---|---|
 //! | `Started` | The start is recorded, so a crash will be counted | Call the handler, then `finish` with its outcome |
-//! | `Processed` | The handler has already succeeded | Skip it |
+//! | `Processed` | The handler has already succeeded | Skip it. If the [`Fingerprint`]s differ, report a conflict |
 //! | `Running` | Another process is running it | Wait, and ask again |
 //! | `Changed` | Earlier runs failed or were interrupted | Give up, or ask again once the retry is due |
 //!
@@ -30,8 +30,8 @@ use mesh_core::event::{Event, RetryPolicy};
 use mesh_core::log_limit::LogLimit;
 use mesh_core::port::{Clock, Connection, Reason, Transport, timeout};
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
-    StoreErrorKind,
+    DedupKey, DedupStatus, DedupStore, Fingerprint, RunFailure, RunHistory, RunKey, RunOutcome,
+    StoreError, StoreErrorKind,
 };
 use mesh_core::text::Printable;
 use parking_lot::Mutex;
@@ -135,19 +135,23 @@ impl Runner {
             task.wait(turn.wait()).await?;
         }
 
+        let fingerprint = decoded.fingerprint;
         let mut run = RunKey { key, replay: decoded.replay };
         let mut history = RunHistory::default();
         let mut postponements = 0;
         loop {
             let is_postponed = postponements > 0;
-            let mut start = self.start(handler, &run, &mut history, is_postponed, task).await?;
+            let mut start =
+                self.start(handler, &run, fingerprint, &mut history, is_postponed, task).await?;
             if matches!(start, Start::Refused(HandlerState::Failed(_)))
                 && has_given_up(&history)
                 && let Some(own_run) = run_of_publish(&run, &event.event)
             {
                 run = own_run;
                 let first = std::mem::take(&mut history);
-                let own_start = self.start(handler, &run, &mut history, is_postponed, task).await?;
+                let own_start = self
+                    .start(handler, &run, fingerprint, &mut history, is_postponed, task)
+                    .await?;
                 // If this publish has caused the first failure, only that has its number of attempts.
                 if history.last_failure != first.last_failure {
                     start = own_start;
@@ -164,7 +168,7 @@ impl Runner {
             let call = handler.call(received, self.handler_timeout, &*self.clock, &self.observer);
             let Err(error) = call.await else {
                 self.outage.lock().record_success(self.clock.monotonic());
-                self.finish(&run, &RunOutcome::Succeeded, task.slot).await;
+                self.finish(&run, &RunOutcome::Succeeded(fingerprint), task.slot).await;
                 return Ok(HandlerState::Processed);
             };
             if error.is_cancelled() && task.slot.is_stopping() {
@@ -201,6 +205,7 @@ impl Runner {
         &self,
         handler: &Handler,
         run: &RunKey,
+        fingerprint: Fingerprint,
         history: &mut RunHistory,
         is_postponed: bool,
         task: &mut Task<'_>,
@@ -215,7 +220,10 @@ impl Runner {
                     return Err(Release);
                 }
                 DedupStatus::Started => return Ok(Start::Recorded),
-                DedupStatus::Processed => {
+                DedupStatus::Processed(recorded) if !recorded.matches(fingerprint) => {
+                    return Ok(Start::Refused(HandlerState::Conflict));
+                }
+                DedupStatus::Processed(_) => {
                     handler.labels.increment(observe::DUPLICATES);
                     // Redeliveries and replays routinely reach handlers that have succeeded.
                     if !task.is_repeat && run.replay.is_none() {
@@ -250,8 +258,8 @@ impl Runner {
             name = %format_args!("{}.{}", key.module, key.name),
             event = %Printable(key.event.as_str()),
             store = %self.store.location(),
-            "skipping an event whose name and ID were already handled; that is normal if its \
-             publisher retried, but otherwise use a new ID, or a separate store for each environment"
+            "skipping a repeat of an event that was already handled; that is normal if its publisher \
+             retried, but otherwise use a new ID, or a separate store for each environment"
         );
     }
 

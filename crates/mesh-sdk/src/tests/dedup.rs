@@ -3,13 +3,16 @@
 use std::collections::{HashMap, HashSet};
 
 use mesh_core::store::{
-    DedupKey, DedupStatus, DedupStore, RunFailure, RunHistory, RunKey, RunOutcome, StoreError,
-    StoreErrorKind,
+    DedupKey, DedupStatus, DedupStore, Fingerprint, RunFailure, RunHistory, RunKey, RunOutcome,
+    StoreError, StoreErrorKind,
 };
 
 use super::log::Log;
 use super::*;
 use crate::{BuildError, MemoryDedupStore};
+
+const SUCCEEDED: RunOutcome = RunOutcome::Succeeded(Fingerprint::UNKNOWN);
+const PROCESSED: DedupStatus = DedupStatus::Processed(Fingerprint::UNKNOWN);
 
 #[tokio::test]
 async fn duplicate_waits_for_the_running_copy_and_is_skipped() {
@@ -25,6 +28,20 @@ async fn duplicate_waits_for_the_running_copy_and_is_skipped() {
     gate.open();
     fixture.append(fixture.event("mail", "e-1")).await;
     assert_eq!((fixture.backlog().await, runs.read().len()), ((0, 0), 2));
+}
+
+#[tokio::test]
+async fn other_event_with_a_used_id_is_a_conflict_even_if_it_is_replayed() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    let runs = listen(&audit, "mail.sent", data, ok).await;
+    for (cents, dead_letters) in [(500, 0), (500, 0), (250, 1)] {
+        let event = OutgoingEvent::new(event_name("sent")).id("order-7".parse().unwrap());
+        fixture.mail.publish(event, &cents).await.unwrap();
+        assert_eq!(fixture.dead_letters().await, dead_letters);
+    }
+    fixture.expect_dead_letter(DeadLetterReason::Conflict, 1, "under a new ID").await;
+    fixture.replay("order-7", 1).await;
+    assert_eq!((fixture.dead_letters().await, runs.read()), (2, vec!["500 #1".to_owned()]));
 }
 
 #[tokio::test]
@@ -86,10 +103,9 @@ fn run_key(id: &str) -> RunKey {
 async fn memory_store_evicts_the_oldest_entry_and_expires_entries() {
     let clock = ManualClock::new();
     let store = MemoryDedupStore::with_limits(Arc::new(clock.clone()), 2, SECOND);
-    let record = async |id| store.finish(&run_key(id), RunOutcome::Succeeded).await.unwrap();
-    let is_handled = async |id| {
-        store.begin(&run_key(id), &RunHistory::default()).await.unwrap() == DedupStatus::Processed
-    };
+    let record = async |id| store.finish(&run_key(id), SUCCEEDED).await.unwrap();
+    let is_handled =
+        async |id| store.begin(&run_key(id), &RunHistory::default()).await.unwrap() == PROCESSED;
     for id in ["1", "2", "3", "3", "3"] {
         record(id).await;
     }
@@ -102,7 +118,7 @@ async fn memory_store_evicts_the_oldest_entry_and_expires_entries() {
     assert!(store.is_empty());
 
     let unlimited = MemoryDedupStore::with_limits(Arc::new(clock), 2, Duration::MAX);
-    unlimited.finish(&run_key("1"), RunOutcome::Succeeded).await.unwrap();
+    unlimited.finish(&run_key("1"), SUCCEEDED).await.unwrap();
     assert_eq!(unlimited.len(), 1);
 }
 
@@ -128,7 +144,7 @@ impl DedupStore for TestStore {
         }
         let contents = self.0.lock();
         Ok(match contents.histories.get(run).cloned().unwrap_or(Some(RunHistory::default())) {
-            None => DedupStatus::Processed,
+            None => PROCESSED,
             Some(_) if contents.running_elsewhere.contains(run) => DedupStatus::Running,
             Some(history) if history == *expected => DedupStatus::Started,
             Some(history) => DedupStatus::Changed(history),
@@ -234,7 +250,7 @@ async fn copy_waits_for_the_run_in_another_process() {
     fixture.append(fixture.event("mail", "e-1")).await;
     fixture.advance(60 * SECOND).await;
     assert_eq!(fixture.backlog().await, (1, 0));
-    store.finish(&run_key("e-1"), RunOutcome::Succeeded).await.unwrap();
+    store.finish(&run_key("e-1"), SUCCEEDED).await.unwrap();
     fixture.advance(SECOND).await;
     assert_eq!((fixture.backlog().await, runs.read().len()), ((0, 0), 0));
 }

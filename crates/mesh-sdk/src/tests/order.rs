@@ -226,3 +226,15 @@ async fn handlers_share_their_keys() {
     fixture.advance(SECOND).await;
     runs.wait(1).await;
 }
+
+#[tokio::test]
+async fn event_without_its_key_is_undecodable_but_null_is_a_key() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    fixture.make_ordered().await;
+    let options = SubscribeOptions::new(filter("mail.sent"));
+    let runs = listen(&audit, options.ordered_by_pointer("/id".parse().unwrap()), data, ok).await;
+    fixture.publish(serde_json::json!({ "order_id": 7 })).await;
+    fixture.publish(serde_json::json!({ "id": null })).await;
+    assert_eq!(runs.wait(1).await, [r#"{"id":null} #1"#]);
+    fixture.expect_dead_letter(DeadLetterReason::Undecodable, 1, "no ordering key at /id").await;
+}

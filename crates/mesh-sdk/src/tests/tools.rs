@@ -4,6 +4,7 @@ use mesh_core::tool::codes;
 use mesh_testkit::fixtures::{host, permissions, person};
 use serde_json::{Value, json};
 
+use super::log::Log;
 use super::*;
 use crate::serve::is_authorized;
 use crate::{HandleError, RequestOnly};
@@ -18,6 +19,7 @@ async fn serve(fixture: &Fixture) -> Recorder {
         async move {
             match call.decode::<String>()?.as_str() {
                 "fail" => Err(ToolFailure::new("NO_SUCH_MAILBOX", "mailbox 7 does not exist")),
+                "leak" => Err(ToolFailure::new(codes::FAILED, "GET /?api_key=s3cr3t")),
                 "oversized failure" => Err(ToolFailure::new("LONG", "x".repeat(2 << 20))),
                 "time out" => Err(ToolFailure::new(codes::TIMED_OUT, "too late")),
                 "oversized reply" => Ok("x".repeat(2 << 20)),
@@ -50,6 +52,20 @@ async fn tool_replies_and_knows_its_caller() {
     for _ in 0..2 {
         assert_error(fixture.mail.handle("undeclared", ok).await, "denied");
     }
+}
+
+#[tokio::test]
+async fn text_of_an_unexpected_failure_is_only_in_the_log() {
+    let (fixture, audit) = Fixture::with_audit().await;
+    serve(&fixture).await;
+    Log::start_capture();
+    for (input, text) in [("leak", "s3cr3t"), ("panic", "panic")] {
+        let Err(RequestError::Tool(failure)) = send(&audit, input).await else { panic!("{input}") };
+        let reference = failure.message.rsplit(' ').next().unwrap();
+        assert!(!failure.message.contains(text), "{failure}");
+        assert!(Log::read().warnings.iter().any(|it| it.contains(reference) && it.contains(text)));
+    }
+    assert_error(send(&audit, "fail").await, "mailbox 7 does not exist");
 }
 
 #[tokio::test]

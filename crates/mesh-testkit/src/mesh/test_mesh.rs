@@ -282,14 +282,14 @@ impl TestMesh {
         }
     }
 
-    /// Returns a function that tracks a broker's handlers.
+    /// Returns a function that tracks a broker's handlers, and shows their errors to the test.
     pub(super) fn instrument(
         &self,
         instance: Instance,
     ) -> impl FnOnce(BrokerBuilder) -> BrokerBuilder + use<> {
         let handlers = Arc::clone(&self.handlers);
         move |builder| {
-            builder.wrap_handlers(Arc::new(move |run| {
+            builder.reveal_tool_errors().wrap_handlers(Arc::new(move |run| {
                 Box::pin(Arc::clone(&handlers).track(instance.clone(), run))
             }))
         }

@@ -52,8 +52,10 @@ impl Http {
         if let Some(insecure) = insecure_file_mode(path) {
             tracing::warn!(file = name, "insecure management file: {insecure}");
         }
+        let bytes = read_credential_file(path)?;
+        let text = mesh_core::text::decode(&bytes).map_err(|error| invalid(&error.to_string()))?;
         // The parser's error is dropped, because it could quote the password.
-        let file: File = json::from_slice(&read_credential_file(path)?).map_err(|_| {
+        let file: File = json::from_slice(text.as_bytes()).map_err(|_| {
             invalid("expected a JSON object with `url` and optional `fingerprint` or `ca`")
         })?;
         // An unencoded delimiter in the password would make a part of it the host.

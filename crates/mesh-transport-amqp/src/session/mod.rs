@@ -110,6 +110,15 @@ impl mesh_transport_util::Session for Session {
         self.publishing.abort();
         self.consuming.abort();
     }
+
+    fn ping_interval(&self) -> Duration {
+        self.options.heartbeat
+    }
+
+    /// The publishing connection may be blocked.
+    async fn ping(&self, deadline: Instant) -> Result<(), TransportError> {
+        self.consuming.channel(Operation::Flush, deadline).await.map(drop)
+    }
 }
 
 impl Session {

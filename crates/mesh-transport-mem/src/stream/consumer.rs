@@ -172,6 +172,10 @@ impl Consumer {
         oldest.copied().fold(self.cursor, u64::min).saturating_sub(1)
     }
 
+    pub(crate) fn last_delivered(&self) -> u64 {
+        self.cursor.saturating_sub(1)
+    }
+
     pub(crate) fn state(&self, log: &Log) -> ConsumerState {
         let backlog = self.backlog.iter().filter_map(|sequence| log.get(*sequence));
         let undelivered = backlog.chain(log.iter_from(self.cursor).map(|(_, message)| message));

@@ -254,6 +254,7 @@ pub(super) fn ack_floor(
         consumer: consumer_resource(stream, &info.name),
         filters: filters(stream, &info.config, Setting::Filters)?,
         sequence,
+        delivered: info.delivered.stream_seq.max(sequence),
         last_ack: info.ack_floor.last_active.as_deref().and_then(|time| time.parse().ok()),
         backlog: info.num_pending.saturating_add(info.num_ack_pending),
         in_flight: info.num_ack_pending,

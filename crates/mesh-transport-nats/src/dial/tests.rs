@@ -43,7 +43,7 @@ fn short_timeout() -> NatsOptions {
 
 async fn dial(endpoint: &Endpoint, options: &NatsOptions) -> Result<Client, TransportError> {
     let dialer = Dialer { endpoint, options, members: &Members::default() };
-    dialer.dial(dialer.reach(&endpoint.servers[0]).await?, drop).await
+    dialer.dial(dialer.reach(&endpoint.servers[0]).await?, drop).await.map(|(client, _)| client)
 }
 
 async fn connect(endpoint: &Endpoint) -> Client {

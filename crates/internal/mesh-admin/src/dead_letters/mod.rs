@@ -9,26 +9,27 @@
 mod cursor;
 mod group;
 mod preview;
+mod replay;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason, ReplayError};
+use mesh_core::dead_letter::{DeadLetter, DeadLetterError, DeadLetterReason};
 use mesh_core::event::EVENT_ID;
 use mesh_core::event::EventPattern;
-use mesh_core::message::{HeaderValue, Message, PublishId, names};
+use mesh_core::message::{HeaderValue, Message, names};
 use mesh_core::name::ConsumerName;
-use mesh_core::port::{AppendOptions, Connection, Resource, TransportError};
-use mesh_core::subject::Subject;
+use mesh_core::port::{Connection, TransportError};
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{ConsumerSpec, MeshSubject, StreamName, Topology};
+use mesh_core::topology::{ConsumerRef, MeshSubject};
 use mesh_manifest::Inspect;
 use serde::{Deserialize, Serialize};
 
 pub use self::cursor::{Cursor, content_id};
 pub use self::group::{Group, Groups};
 pub use self::preview::{Page, Preview, Sample, page, preview};
+pub use self::replay::{Refusal, Risk, replay};
 
 /// A stored dead letter.
 #[derive(Debug, Clone)]
@@ -191,35 +192,6 @@ pub enum ScanError {
     Transport(#[from] TransportError),
 }
 
-/// The reason why a dead letter was kept instead of replayed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum Refusal {
-    /// The sender failed verification, and a replay would vouch for it.
-    #[error("the event may be forged, because its sender could not be verified")]
-    Unverifiable,
-    /// The dead letter is unreadable, or does not contain an event.
-    #[error(transparent)]
-    NoEvent(#[from] ReplayError),
-    /// The topology has no such consumer.
-    #[error("consumer {0} is not declared in this mesh")]
-    Undeclared(ConsumerName),
-    /// The consumer may not read the event. A module can report a failure for any event.
-    #[error("the manifest of {consumer} does not consume {subject}")]
-    NotConsumed {
-        /// The consumer that failed.
-        consumer: ConsumerName,
-        /// The subject of the event.
-        subject: Subject,
-    },
-    /// On AMQP, the consumer's module is marked as legacy.
-    #[error("{0} is a legacy module, which cannot receive replays")]
-    Legacy(ConsumerName),
-    /// The broker would not deliver the replay.
-    #[error("consumer {0} is missing on the broker or has no filter for replays")]
-    Unreachable(ConsumerName),
-}
-
 /// Calls `visit` for each selected dead letter.
 ///
 /// # Errors
@@ -234,6 +206,23 @@ pub async fn list(
         visit(entry);
     }
     cursor.close().await
+}
+
+/// Counts the readable dead letters of each consumer that has some.
+///
+/// # Errors
+/// Fails like [`list`].
+pub async fn count_by_consumer(
+    controller: &Connection,
+) -> Result<BTreeMap<ConsumerRef, u64>, ScanError> {
+    let mut counts = BTreeMap::new();
+    let count = |entry: Entry| {
+        if let Ok(letter) = entry.letter {
+            *counts.entry(letter.consumer).or_default() += 1;
+        }
+    };
+    list(controller, &Selection::default(), count).await?;
+    Ok(counts)
 }
 
 /// Deletes each selected dead letter, and then calls `visit` for it.
@@ -251,98 +240,4 @@ pub async fn remove(
         visit(entry);
     }
     cursor.close().await
-}
-
-/// Sends each selected dead letter to the consumer that failed, and calls `visit` with the result.
-///
-/// A dead letter is deleted only after the broker has confirmed its replay. A refused one is kept.
-///
-/// # Errors
-/// Returns [`ScanError`] if selected dead letters may remain. The last one may have been replayed.
-pub async fn replay(
-    controller: &Connection,
-    topology: &Topology,
-    selection: &Selection,
-    mut visit: impl FnMut(Entry, Result<(), Refusal>) + Send,
-) -> Result<(), ScanError> {
-    let mut cursor = Cursor::open(controller, selection).await?;
-    let mut routed = BTreeSet::new();
-    while let Some(entry) = cursor.next().await? {
-        let replay_id = rand::random();
-        let (spec, message) = match prepare(&entry, topology, replay_id) {
-            Ok(replay) => replay,
-            Err(refusal) => {
-                visit(entry, Err(refusal));
-                continue;
-            }
-        };
-        let consumer = &spec.reference.consumer;
-        if spec.legacy && controller.log().is_none() {
-            visit(entry, Err(Refusal::Legacy(consumer.clone())));
-            continue;
-        }
-        if !routed.contains(consumer) && !route(controller, topology, spec, &message).await? {
-            visit(entry, Err(Refusal::Unreachable(consumer.clone())));
-            continue;
-        }
-        routed.insert(consumer);
-        let id = PublishId::new(format!("replay.{replay_id}")).ok();
-        controller.streams()?.append(message, AppendOptions { id, ..Default::default() }).await?;
-        cursor.remove().await?;
-        visit(entry, Ok(()));
-    }
-    cursor.close().await
-}
-
-/// Returns the consumer that failed and the message that replays the event to it.
-fn prepare<'a>(
-    entry: &Entry,
-    topology: &'a Topology,
-    replay_id: u64,
-) -> Result<(&'a ConsumerSpec, Message), Refusal> {
-    let message = DeadLetter::replay(&entry.message, replay_id)?;
-    let DeadLetter { consumer, subject, reason, .. } =
-        entry.letter.clone().map_err(ReplayError::from)?;
-    if reason == DeadLetterReason::Unverifiable {
-        return Err(Refusal::Unverifiable);
-    }
-    let subject = subject.ok_or(ReplayError::Reference)?;
-    let Some(spec) = topology.consumer(&consumer) else {
-        return Err(Refusal::Undeclared(consumer.consumer));
-    };
-    if !spec.filters.iter().any(|filter| filter.matches(&subject)) {
-        return Err(Refusal::NotConsumed { consumer: consumer.consumer, subject });
-    }
-    Ok((spec, message))
-}
-
-/// Returns whether the broker delivers `replay` to the consumer. A confirmed append does not prove
-/// this: NATS stores a message without consumers, and RabbitMQ may route it to a wildcard binding.
-async fn route(
-    controller: &Connection,
-    topology: &Topology,
-    spec: &ConsumerSpec,
-    replay: &Message,
-) -> Result<bool, TransportError> {
-    let admin = controller.administration()?;
-    let subject = replay.subject();
-    if admin.inspect_consumer(&spec.reference).await?.is_none() {
-        return Ok(false);
-    }
-    if let Some(log) = controller.log() {
-        let floors = log.ack_floors(StreamName::Events).await?;
-        let consumer = Resource::Consumer(spec.reference.clone());
-        let floor = floors.iter().find(|floor| floor.consumer == consumer);
-        return Ok(floor.is_some_and(|floor| floor.filters.iter().any(|f| f.matches(subject))));
-    }
-    // AMQP cannot list bindings, so declare the one for replays again, and nothing else.
-    let mut spec = spec.clone();
-    spec.filters.retain(|filter| filter.matches(subject));
-    let Some(events) = topology.stream(StreamName::Events).filter(|_| !spec.filters.is_empty())
-    else {
-        return Ok(false);
-    };
-    let empty = StreamName::ALL.into_iter().fold(Topology::new(), Topology::without_stream);
-    admin.assert(&empty.with_stream(events.clone()).with_consumer(spec)).await?;
-    Ok(true)
 }

@@ -2,8 +2,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::permissions::Permissions;
-use mesh_core::port::{ConsumeOptions, ErrorKind, Limits, Position, Reason};
-use mesh_core::topology::ConsumerRef;
+use mesh_core::port::{AppendOptions, ConsumeOptions, ErrorKind, Limits, Position, Reason};
+use mesh_core::topology::{ConsumerRef, ConsumerSpec, StreamName, Topology};
 use mesh_testkit::fixtures::{self, consumer_spec, header, message};
 use mesh_transport_mem::InMemoryDurableBroker;
 use mesh_transport_util::SystemClock;
@@ -155,13 +155,13 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
     let visit = |_, result: Result<(), Refusal>| {
         results.push(result.map_or_else(|refusal| refusal.to_string(), |()| "replayed".into()));
     };
-    replay(&controller, &declared, &all, visit).await.unwrap();
+    replay(&controller, &declared, &all, &[Risk::Repeat], visit).await.unwrap();
     let expected = [
         "replayed",
-        "the manifest of n1_stock does not consume mesh.events.vault.opened",
-        "consumer n1_gone is not declared in this mesh",
-        "consumer n1_absent is missing on the broker or has no filter for replays",
-        "consumer n1_stale is missing on the broker or has no filter for replays",
+        "n1.stock does not consume mesh.events.vault.opened; add its handler again, or drop the dead letter",
+        "n1.gone is not in this mesh; add it again, or drop the dead letter",
+        "the consumer of n1.absent is missing on the broker or has no filter for replays",
+        "the consumer of n1.stale is missing on the broker or has no filter for replays",
         "the dead letter does not contain the original event",
         "the event may be forged, because its sender could not be verified",
         "header x-dead-consumer is missing",
@@ -179,7 +179,8 @@ async fn replay_keeps_the_dead_letters_that_it_refuses() {
 async fn unconfirmed_replay_keeps_the_dead_letter() {
     let full = with_consumer(Topology::new(), "n1_stock").with_events_max_bytes(1);
     let controller = start(&full, [with_event(&letter("n1_stock", PLACED, 0))]).await;
-    let result = replay(&controller, &full, &Selection::default(), |_, _| {}).await;
+    let result =
+        replay(&controller, &full, &Selection::default(), &[Risk::Repeat], |_, _| {}).await;
     assert!(matches!(result, Err(ScanError::Transport(error)) if error.kind() == ErrorKind::Full));
     assert_eq!(ids(&controller, &Selection::default()).await, "12");
 }
@@ -256,5 +257,36 @@ async fn error_can_be_neither_read_nor_guessed_without_the_grant() {
         for content in ["secret", r#"body: "7""#] {
             assert_eq!(preview.contains(content), matches > 0, "{preview}");
         }
+    }
+}
+
+#[tokio::test]
+async fn risky_replay_needs_consent_and_a_conflict_is_never_replayed() {
+    use Risk::{OutOfOrder, Repeat};
+
+    let topology = with_consumer(Topology::new(), "n1_stock");
+    let mut stock = topology.consumer(&consumer("n1_stock")).unwrap().clone();
+    stock.config.ordered = true;
+    let topology = with_consumer(Topology::new(), "n1_mail").with_consumer(stock);
+    let now = mesh_core::port::Clock::now(&SystemClock::new()).as_millis();
+    let letters = [("n1_mail", now), ("n1_mail", 0), ("n1_stock", now), ("n1_stock", 0)];
+    let letters = letters.map(|(name, time)| letter(name, PLACED, time));
+    let conflict = DeadLetter { reason: DeadLetterReason::Conflict, ..letters[0].clone() };
+    let controller = start(&topology, letters.iter().chain([&conflict]).map(with_event)).await;
+
+    let risky = |risks: &[Risk]| Err(Refusal::Risky(risks.to_vec()));
+    let readable = Selection { since: Some(Timestamp::from_millis(0)), ..Selection::default() };
+    for (accepted, expected) in [
+        (
+            &[][..],
+            vec![Ok(()), risky(&[Repeat]), risky(&[OutOfOrder]), risky(&[OutOfOrder, Repeat])],
+        ),
+        (&[OutOfOrder], vec![risky(&[Repeat]), Ok(()), risky(&[Repeat])]),
+        (&[OutOfOrder, Repeat], vec![Ok(()), Ok(())]),
+    ] {
+        let mut results = Vec::new();
+        let visit = |_, result| results.push(result);
+        replay(&controller, &topology, &readable, accepted, visit).await.unwrap();
+        assert_eq!(results, [expected, vec![Err(Refusal::Conflict)]].concat());
     }
 }

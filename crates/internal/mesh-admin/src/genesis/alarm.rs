@@ -3,8 +3,10 @@
 use std::fmt::Display;
 
 use mesh_core::port::Resource;
+use mesh_core::topology::StreamName;
 use serde::{Deserialize, Serialize};
 
+use super::alarms::capacity::ALARM_PERCENT;
 use super::drift::DriftReport;
 
 /// How urgent an [`Alarm`] is, in ascending order.
@@ -106,6 +108,7 @@ pub struct Alarm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Cause {
     EventLimit,
+    DeadLetterLimit,
     Maintenance,
     UnusedConsumer,
     Missing,
@@ -136,6 +139,21 @@ impl Alarm {
 
     pub(super) fn caused_by(self, cause: impl Into<Option<Cause>>) -> Self {
         Self { cause: cause.into(), ..self }
+    }
+
+    /// Returns an alarm if the dead letters take at least half of their space, which they never free.
+    #[must_use]
+    pub fn dead_letter_usage(percent: u64) -> Option<Self> {
+        let kind = match percent {
+            ..50 => return None,
+            50..ALARM_PERCENT => AlarmKind::DeadLetters,
+            _ => AlarmKind::StreamFull,
+        };
+        let message = format!("the dead letters take {percent}% of their space");
+        let hint = "replay or drop some with `mesh dlq`, or raise `max_dead_letter_bytes` in \
+                    `[bus.events]` and run `mesh apply`";
+        let alarm = Self::new(kind, message, hint).about(StreamName::EventsDead);
+        Some(alarm.caused_by(Cause::DeadLetterLimit))
     }
 
     pub(super) fn missing(resource: &Resource) -> Self {
@@ -177,6 +195,9 @@ impl Alarm {
         let hint = match self.cause {
             Some(Cause::EventLimit) => {
                 "check that the services are running and keeping up, or change the limits with `nats stream edit EVENTS`"
+            }
+            Some(Cause::DeadLetterLimit) => {
+                "replay or drop some with `mesh dlq`, or raise the limit with `nats stream edit EVENTS_DEAD`"
             }
             Some(Cause::Maintenance) => {
                 "at least one service must be running; if EVENTS_DEAD is over half full, make room with `mesh dlq`"

@@ -221,6 +221,7 @@ impl Floors {
                 consumer,
                 filters,
                 sequence,
+                delivered: sequence,
                 last_ack: None,
                 backlog: 0,
                 in_flight: 0,

@@ -16,6 +16,7 @@ use mesh_core::topology::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::alarms::dead_letters::is_queue_limit;
 use super::drift::{Approval, DriftReport, DriftStatus, Usage};
 use super::fence::is_events_subjects;
 use super::floors::{Floor, FloorFile, Floors, Log, consumer_name, event_consumers, floor_at};
@@ -250,6 +251,7 @@ impl<'a> Genesis<'a> {
             let part = existing_part(topology, &existing);
             let mut drift = admin.assert(&part).await?;
             drift.retain(|drift| !(opens_events && is_events_size(drift)));
+            drift.retain(|drift| !is_queue_limit(drift));
             drift.retain(|drift| !(self.fenced && is_events_subjects(drift)));
             let usage = Usage { controller: connection, topology };
             report.drift = self.handle_drift(&usage, &part, drift, mode).await?;

@@ -112,6 +112,8 @@ impl Status {
             }
             if let Some(log) = connection.log() {
                 alarms.extend(dead_letters::waiting_records(&**log, &dead_letters, now).await?);
+            } else if dead_letters.count.is_some() {
+                alarms.extend(dead_letters::queue_limits(admin, genesis.topology).await?);
             }
             alarms.extend(dead_letters::new_letters(&dead_letters));
             alarms.extend(dead_letters::exchanges(admin, genesis.topology, &mut report).await?);

@@ -27,7 +27,8 @@ use mesh_core::port::{
 use mesh_core::subject::{Filter, Subject, SubjectError, normalise};
 use mesh_core::time::Timestamp;
 use mesh_core::topology::{
-    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, StreamName, Topology,
+    ConsumerConfig, ConsumerRef, ConsumerSpec, DeliverFrom, EventLimits, StreamName, StreamSpec,
+    Topology,
 };
 use mesh_manifest::ModuleManifest;
 
@@ -60,7 +61,7 @@ pub enum Error {
     Foreign(Box<Drift>),
     /// The server's or the account's storage limit is too low for the streams.
     #[error(
-        "{0}; by default, the streams reserve 1.2 GiB per replica, so raise JetStream's storage \
+        "{0}; by default, the streams reserve 1.4 GiB per replica, so raise JetStream's storage \
          limit, or create a smaller EVENTS (docs/reference/brokers.md)"
     )]
     Storage(TransportError),
@@ -208,9 +209,11 @@ impl Registration {
     /// lose messages.
     pub async fn create(controller: &Connection, manifest: &ModuleManifest) -> Result<Self, Error> {
         let drift = check_ownership(controller).await?;
-        if let Some(drift) = drift.into_iter().find(|drift| drift.setting == Setting::Discard) {
-            return Err(Error::Discards(drift.resource));
+        if let Some(drift) = drift.iter().find(|drift| drift.setting == Setting::Discard) {
+            return Err(Error::Discards(drift.resource.clone()));
         }
+        // Without the permission or the storage for that, the warning below names the limit.
+        drop(lift_first_dead_letter_limits(controller, &drift).await);
         let spec = ConsumerSpec {
             config: manifest.delivery.consumer_config(),
             ..consumer_spec(&manifest.name, &manifest.consumes)?
@@ -335,6 +338,31 @@ impl Registration {
         }
         Ok(drift)
     }
+}
+
+/// Gives EVENTS_DEAD the default limits if it still has those with which version 0.1.0 creates it.
+async fn lift_first_dead_letter_limits(
+    controller: &Connection,
+    drift: &[Drift],
+) -> Result<(), TransportError> {
+    let topology = streams(controller);
+    let dead = Resource::Stream(StreamName::EventsDead);
+    let find = |drift: &[Drift], setting| drift.iter().find(|it| it.is(&dead, setting)).cloned();
+    let (Some(log), Some(spec)) = (controller.log(), topology.stream(StreamName::EventsDead))
+    else {
+        return Ok(());
+    };
+    let Some(age) = find(drift, Setting::MaxAge) else { return Ok(()) };
+    let max_age = Some(Duration::from_hours(30 * 24));
+    let first = StreamSpec { max_age, max_bytes: EventLimits::MIN_BYTES, ..spec.clone() };
+    let chosen = log.compare(&topology.clone().with_stream(first)).await?;
+    if find(&chosen, Setting::MaxAge).is_none() {
+        log.reconcile(&topology, &[age]).await?;
+        let size =
+            find(drift, Setting::MaxBytes).filter(|_| find(&chosen, Setting::MaxBytes).is_none());
+        log.reconcile(&topology, size.as_slice()).await?;
+    }
+    Ok(())
 }
 
 /// Creates a NATS consumer, or updates its filters and `settings`. `change` maps the existing filters
@@ -604,7 +632,9 @@ fn streams(controller: &Connection) -> Topology {
     }
 }
 
-fn consumer_of(module: &ModuleName) -> ConsumerRef {
+/// Returns the consumer of a module.
+#[must_use]
+pub fn consumer_of(module: &ModuleName) -> ConsumerRef {
     ConsumerRef::new(StreamName::Events, ConsumerName::for_module(&NodeName::standalone(), module))
 }
 

@@ -13,7 +13,7 @@ use super::*;
 
 type Result<T> = std::result::Result<T, TransportError>;
 
-/// A target whose consumers count no undelivered event until the monotonic time `until`.
+/// A target whose consumers omit their last event from their count until the monotonic time `until`.
 #[derive(Debug)]
 struct LateCount {
     inner: Arc<dyn LogAdministration>,
@@ -21,12 +21,17 @@ struct LateCount {
     until: Duration,
 }
 
+impl LateCount {
+    fn count(&self, events: u64) -> u64 {
+        events.saturating_sub((self.clock.monotonic() < self.until).into())
+    }
+}
+
 #[async_trait::async_trait]
 impl Administration for LateCount {
     async fn inspect_consumer(&self, consumer: &ConsumerRef) -> Result<Option<ConsumerState>> {
         let state = self.inner.inspect_consumer(consumer).await?;
-        let is_late = self.clock.monotonic() < self.until;
-        Ok(state.map(|state| if is_late { ConsumerState { pending: 0, ..state } } else { state }))
+        Ok(state.map(|state| ConsumerState { pending: self.count(state.pending), ..state }))
     }
 
     async fn assert(&self, topology: &Topology) -> Result<Vec<Drift>> {
@@ -85,7 +90,8 @@ impl LogAdministration for LateCount {
     }
 
     async fn ack_floors(&self, stream: StreamName) -> Result<Vec<AckFloor>> {
-        self.inner.ack_floors(stream).await
+        let floors = self.inner.ack_floors(stream).await?.into_iter();
+        Ok(floors.map(|floor| AckFloor { backlog: self.count(floor.backlog), ..floor }).collect())
     }
 }
 
@@ -95,7 +101,9 @@ fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
         let mail = context.mail().await;
         context.switch().await;
         mail.close(Duration::ZERO).await;
-        context.publish(1).await;
+        for order in 1..=70 {
+            context.publish(order).await;
+        }
 
         let target = context.rehearsal.target().controller().clone();
         let admin = LateCount {
@@ -109,11 +117,11 @@ fn rollback_holds_an_ordered_module_back_until_its_last_event_is_counted() {
             let restrictions = context.rehearsal.source().restrictions(&user("n1.mail")).await;
             assert!(restrictions.unwrap().unwrap().deny_consume);
             // Publishers do not wait for the count.
-            context.publish(2).await;
+            context.publish(71).await;
             context.mail().await
         };
         let (status, _mail) = tokio::join!(cutover.rollback(), restart_mail);
         assert_complete(status, Phase::Idle);
-        context.assert_mailed(&[1, 2]).await;
+        context.assert_mailed(&Vec::from_iter(1..=71)).await;
     });
 }

@@ -326,7 +326,15 @@ fn abandoned_backlog_is_imported_once_and_can_be_replayed() {
         let all = Selection::default();
         let mut results = vec![];
         let visit = |_, result| results.push(result);
-        dead_letters::replay(target.controller(), &topology, &all, visit).await.unwrap();
+        dead_letters::replay(
+            target.controller(),
+            &topology,
+            &all,
+            &[dead_letters::Risk::OutOfOrder],
+            visit,
+        )
+        .await
+        .unwrap();
         assert_eq!(results, [Ok(())]);
         let _mail = context.mail().await;
         context.assert_mailed(&[1]).await;

@@ -119,8 +119,10 @@ impl Journal for Partitioning {
 }
 
 #[test]
-fn target_stays_closed_for_a_silent_publisher_but_not_for_ever() {
-    for (outage, opens_within, is_named) in [(5, 5..10, false), (30, 10..15, true)] {
+fn target_stays_closed_for_a_silent_publisher_unless_it_is_excused() {
+    for (outage, without, opens_within) in
+        [(30, "n1.mail", Some(30..35)), (90, "n1.shop", Some(0..10)), (90, "n1.mail", None)]
+    {
         scenario(async |context, _| {
             context.arm().await;
             let link = Faults::new(Plan::default());
@@ -128,18 +130,34 @@ fn target_stays_closed_for_a_silent_publisher_but_not_for_ever() {
             let ports = context.rehearsal.ports();
             let duration = Mutex::new(Some(SECOND * outage));
             let journal = Arc::new(Partitioning { inner: ports.journal.clone(), link, duration });
-            let cutover = Cutover::new(mesh(""), Ports { journal, ..ports });
+            let cutover =
+                Cutover::new(mesh(""), Ports { journal, ..ports }).with_timeout(SECOND * 60);
             let (cutover, log) = Log::attach(cutover, &context.clock);
+            let without = BTreeSet::from(["n1.mail", without].map(user));
             let publish = async {
-                context.clock.sleep(SECOND * 9 / 2).await;
+                context.clock.sleep(SECOND * 20).await;
                 context.publish(1).await;
-                worker.publish("sold", &2).await.unwrap();
+                worker.publish("sold", &2).await
             };
-            join(cutover.switch(&only("n1.mail")), publish).await.0.unwrap();
+            let (status, _) = join(cutover.switch(&without), publish).await;
 
-            let opened = log.seconds_until("opened", None).unwrap();
-            assert!(opens_within.contains(&opened), "opened after {opened} s");
-            assert_eq!(log.seconds_until("unconfirmed", Some("n1.shop")).is_some(), is_named);
+            let opened = log.seconds_until("opened", None);
+            assert_eq!(opened.is_some(), opens_within.is_some(), "opened after {opened:?} s");
+            assert!(opened.zip(opens_within.clone()).is_none_or(|(at, range)| range.contains(&at)));
+            let is_named = log.seconds_until("unconfirmed", Some("n1.shop")).is_some();
+            assert_eq!(is_named, without.len() == 2);
+            if is_named {
+                return;
+            }
+            if opened.is_none() {
+                let status = status.unwrap();
+                assert_eq!((status.phase, status.complete), (Phase::Armed, false));
+                let target = context.rehearsal.target().controller().administration().unwrap();
+                assert!(
+                    target.inspect_consumer(&mesh_core::cutover::marker()).await.unwrap().is_none()
+                );
+                assert_ne!(cutover.switch(&without).await.unwrap().phase, Phase::Armed);
+            }
             let _mail = context.mail().await;
             context.assert_mailed(&[1, 2]).await;
         });
@@ -236,5 +254,25 @@ fn frozen_broker_is_reported_after_two_seconds_and_given_up_at_the_timeout() {
         assert_eq!(log.seconds_until("waiting", None), Some(2));
         assert_eq!(codes(&cutover.status().await.unwrap().errors), ["target-unreachable"]);
         assert_complete(working.switch(NOBODY).await, Phase::Switched);
+    });
+}
+
+#[test]
+fn id_that_was_handled_on_the_source_conflicts_on_the_target() {
+    scenario(async |context, _| {
+        let publish = async |number: u32| {
+            let event = mesh_sdk::OutgoingEvent::try_from("sold").unwrap().id("7".parse().unwrap());
+            context.shop.publish(event, &number).await.unwrap();
+        };
+        let _mail = context.mail().await;
+        publish(1).await;
+        context.switch().await;
+        publish(1).await;
+        publish(2).await;
+        context.assert_mailed(&[1]).await;
+        let mut reasons = Vec::new();
+        let target = context.rehearsal.target().controller();
+        dead_letters::list(target, &<_>::default(), |it| reasons.push(it.reason())).await.unwrap();
+        assert_eq!(reasons, ["conflict"; 2], "one for each module");
     });
 }

@@ -435,11 +435,12 @@ fn exposes(old: IpAddr, new: IpAddr) -> bool {
     old != new && !new.is_loopback() && !covers
 }
 
-fn limits(bus: &Bus) -> [(&'static str, u64); 9] {
+fn limits(bus: &Bus) -> [(&'static str, u64); 10] {
     let limits = &bus.limits;
     [
         ("events.max_bytes", bus.events.max_bytes),
         ("events.max_messages_per_subject", bus.events.max_messages_per_subject),
+        ("events.max_dead_letter_bytes", bus.events.max_dead_letter_bytes),
         ("limits.connections", limits.connections.into()),
         ("limits.edge_connections", limits.edge_connections.into()),
         ("limits.subscriptions", limits.subscriptions.into()),

@@ -19,7 +19,7 @@ async fn concurrent_records_are_all_stored() {
     store.close().await;
     let store = fixture.open().await;
     for number in 0..3000 {
-        assert_eq!(status(&store, number).await, DedupStatus::Processed, "{number}");
+        assert_eq!(status(&store, number).await, PROCESSED, "{number}");
     }
 }
 
@@ -31,11 +31,11 @@ async fn expired_entries_are_deleted() {
         handle(&store, number).await;
     }
     fixture.clock.advance(9 * SECOND).await;
-    assert_eq!(status(&store, 0).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 0).await, PROCESSED);
     succeed(&store, 1).await.unwrap();
     fixture.clock.advance(SECOND).await;
     assert_eq!(status(&store, 0).await, unknown());
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed, "the entry was refreshed");
+    assert_eq!(status(&store, 1).await, PROCESSED, "the entry was refreshed");
     // A write to any key triggers the cleanup, at most once a second.
     fixture.clock.advance(SECOND).await;
     handle(&store, "other").await;
@@ -93,7 +93,7 @@ async fn wall_clock_jumps_do_not_affect_retention() {
     for offset in [-YEAR, YEAR] {
         set_offset(offset);
         fixture.clock.advance(4 * SECOND).await;
-        assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+        assert_eq!(status(&store, 1).await, PROCESSED);
     }
     fixture.clock.advance(2 * SECOND).await;
     assert_eq!(status(&store, 1).await, unknown());
@@ -107,7 +107,7 @@ async fn wall_clock_jumps_do_not_affect_retention() {
     set_offset(0);
     let store = open().await;
     fixture.clock.advance(9 * SECOND).await;
-    assert_eq!(status(&store, 2).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 2).await, PROCESSED);
     fixture.clock.advance(SECOND).await;
     assert_eq!(status(&store, 2).await, unknown());
 }
@@ -133,5 +133,5 @@ async fn begin_sees_earlier_record_in_same_batch() {
     resume.send(()).unwrap();
     stalled.await.unwrap();
     let (one, two) = others.await.unwrap();
-    assert_eq!((one.unwrap(), two.unwrap()), (DedupStatus::Processed, DedupStatus::Started));
+    assert_eq!((one.unwrap(), two.unwrap()), (PROCESSED, DedupStatus::Started));
 }

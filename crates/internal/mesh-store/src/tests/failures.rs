@@ -38,7 +38,7 @@ async fn full_disk_fails_call_without_losing_entries() {
     };
     assert_eq!(full.kind(), StoreErrorKind::Full, "{full}");
     assert!(full.is_retryable());
-    assert_eq!(begin(&store, "first").await.unwrap(), DedupStatus::Processed, "reads still work");
+    assert_eq!(begin(&store, "first").await.unwrap(), PROCESSED, "reads still work");
     assert_eq!(store.dedup_stats().await.unwrap().runs, started.len() as u64);
 
     store.set_max_pages(pages + 1000).await;
@@ -135,7 +135,7 @@ async fn cancelled_record_is_committed_after_store_is_dropped() {
     );
     resume.send(()).unwrap();
     drop(store);
-    wait_for_status(&fixture.open().await, 1, &DedupStatus::Processed).await;
+    wait_for_status(&fixture.open().await, 1, &PROCESSED).await;
 }
 
 #[tokio::test]

@@ -18,8 +18,8 @@ async fn capacity_evicts_and_counts_oldest_entries() {
     }
     let stats = after_eviction(&fixture, &store).await;
     assert_eq!((stats.entries, stats.evicted), (100, 50));
-    assert_eq!(status(&store, 149).await, DedupStatus::Processed);
-    assert_eq!(status(&store, 51).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 149).await, PROCESSED);
+    assert_eq!(status(&store, 51).await, PROCESSED);
     assert_eq!(status(&store, 49).await, unknown());
     assert_eq!(status(&store, "failing").await, DedupStatus::Changed(failed_once()));
 
@@ -55,7 +55,7 @@ async fn recording_again_refreshes_entry() {
     succeed(&store, 1).await.unwrap();
     handle(&store, 3).await;
     assert_eq!(after_eviction(&fixture, &store).await.evicted, 1);
-    assert_eq!(status(&store, 1).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 1).await, PROCESSED);
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn max_bytes_evicts_oldest_entries_and_bounds_file_size() {
     }
     let stats = store.dedup_stats().await.unwrap();
     assert!(stats.entries < 4000 && stats.entries + stats.evicted == 6000, "{stats:?}");
-    assert_eq!(status(&store, 5999).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 5999).await, PROCESSED);
     assert_eq!(status(&store, "failing").await, DedupStatus::Changed(failed_once()));
 
     // Unfinished runs are evicted only when no success remains.
@@ -99,5 +99,5 @@ async fn lower_capacity_applies_after_reopen() {
         fixture.clock.advance(SECOND).await;
     }
     assert_eq!(after_eviction(&fixture, &store).await.entries, 100);
-    assert_eq!(status(&store, 509).await, DedupStatus::Processed);
+    assert_eq!(status(&store, 509).await, PROCESSED);
 }

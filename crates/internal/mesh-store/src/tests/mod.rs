@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_conformance::adapter::dedup::key;
+use mesh_conformance::adapter::dedup::{PROCESSED, SUCCEEDED, key};
 use mesh_core::store::{
     DedupStatus, DedupStore as _, RunFailure, RunHistory, RunOutcome, StoreError,
 };
@@ -62,7 +62,7 @@ async fn begin(store: &Store, event: impl std::fmt::Display) -> Result<DedupStat
 }
 
 async fn succeed(store: &Store, event: impl std::fmt::Display) -> Result<(), StoreError> {
-    store.finish(&key(event), RunOutcome::Succeeded).await
+    store.finish(&key(event), SUCCEEDED).await
 }
 
 /// Records `event` as started and then as handled.

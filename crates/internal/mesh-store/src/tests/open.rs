@@ -59,7 +59,7 @@ async fn concurrent_opens_create_one_store() {
     let stores = futures_util::future::join_all((0..4).map(|_| fixture.open())).await;
     handle(&stores[0], 1).await;
     for store in &stores {
-        assert_eq!(status(store, 1).await, DedupStatus::Processed);
+        assert_eq!(status(store, 1).await, PROCESSED);
     }
 }
 
@@ -70,7 +70,7 @@ async fn success_with_timestamped_key_is_found_after_reopening() {
     assert!(RunDigest::new(&key(event)).success.starts_with(&timestamp));
     let fixture = Fixture::new();
     handle(&fixture.open().await, event).await;
-    assert_eq!(status(&fixture.open().await, event).await, DedupStatus::Processed);
+    assert_eq!(status(&fixture.open().await, event).await, PROCESSED);
 }
 
 #[tokio::test]
@@ -150,7 +150,7 @@ async fn special_sqlite_names_are_treated_as_paths() {
     // Changing the working directory is safe, because all other tests use absolute paths.
     std::env::set_current_dir(fixture.dir.path()).unwrap();
     for name in [":memory:", "file:store?mode=memory"] {
-        for expected in [DedupStatus::Started, DedupStatus::Processed] {
+        for expected in [DedupStatus::Started, PROCESSED] {
             let clock = Arc::new(fixture.clock.clone());
             let store = Store::open(name, clock, StoreOptions::default()).await.unwrap();
             assert_eq!(begin(&store, 1).await.unwrap(), expected, "{name}");

@@ -46,7 +46,7 @@ async fn owner_with_slower_clock_uses_time_of_last_write() {
     fixture.clock.advance(100 * SECOND).await;
     handle(&ahead, 1).await;
     handle(&behind, 2).await;
-    assert_eq!(status(&ahead, 2).await, DedupStatus::Processed);
+    assert_eq!(status(&ahead, 2).await, PROCESSED);
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ async fn truncated_wal_recovers_prefix_of_writes() {
             std::fs::write(copy.dir.path().join("store-wal"), damaged).unwrap();
             let store = copy.open().await;
             let mut recovered = 0;
-            while recovered < EVENTS && status(&store, recovered).await == DedupStatus::Processed {
+            while recovered < EVENTS && status(&store, recovered).await == PROCESSED {
                 recovered += 1;
             }
             for later in recovered + 1..EVENTS {

@@ -210,17 +210,23 @@ fn root_store(
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TransportError> {
-    let pem = std::fs::read(path).map_err(|error| file_error(path, error))?;
-    let certificates = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+    let pem = read_pem(path)?;
+    let certificates =
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
     let certificates = certificates.ok().filter(|certificates| !certificates.is_empty());
     certificates.ok_or_else(|| file_error(path, "expected certificates in PEM format"))
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TransportError> {
-    let pem = std::fs::read(path).map_err(|error| file_error(path, error))?;
+    let pem = read_pem(path)?;
     // The parser's error could quote the key.
-    PrivateKeyDer::from_pem_slice(&pem)
+    PrivateKeyDer::from_pem_slice(pem.as_bytes())
         .map_err(|_| file_error(path, "expected an unencrypted private key in PEM format"))
+}
+
+fn read_pem(path: &Path) -> Result<String, TransportError> {
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
+    mesh_core::text::decode(&bytes).map(str::to_owned).map_err(|error| file_error(path, error))
 }
 
 fn file_error(path: &Path, cause: impl Display) -> TransportError {

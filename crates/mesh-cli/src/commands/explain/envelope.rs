@@ -117,7 +117,8 @@ fn explain_capture(
 ) -> Result<Exit, Failure> {
     let file = input::display_name(&args.file);
     let bytes = input::read(&args.file, MAX_CAPTURE_BYTES)?;
-    let messages = capture::split(&bytes);
+    // A capture may contain a binary message, which is reported by itself.
+    let messages = capture::split(mesh_core::text::decode(&bytes).map_or(&bytes, str::as_bytes));
     if messages.is_empty() {
         let hint = "provide JSON documents or the output of `nats sub`";
         return Err(Failure::new("the capture is empty", hint).with_location(file));

@@ -242,10 +242,10 @@ fn validate_uri(text: &str) -> Result<(), Failure> {
 fn read_body(args: &Outgoing) -> Result<Box<RawValue>, Failure> {
     validate_uri(&args.uri)?;
     let body = match args.body.as_str() {
-        input::STDIN => input::read(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
+        input::STDIN => input::read_text(input::STDIN.as_ref(), MAX_BODY_BYTES)?,
         text => text.into(),
     };
-    serde_json::from_slice(&body).map_err(|error| {
+    serde_json::from_str(&body).map_err(|error| {
         Failure::new(format!("invalid JSON: {error}"), "quote it for the shell: '{\"article\": 7}'")
     })
 }

@@ -130,9 +130,10 @@ fn configure(
 
 /// Reads a file without its final line break. The text must contain `marker`.
 fn read_secret(path: &Path, expected: &str, marker: &str) -> Result<Secret, TransportError> {
-    let text = String::from_utf8(read_credential_file(path)?).unwrap_or_default();
+    let bytes = read_credential_file(path)?;
+    let text = mesh_core::text::decode(&bytes).map_err(|error| invalid(path, error.to_string()))?;
     let secret = text.trim_end_matches(['\r', '\n']);
-    if secret.is_empty() || text.len() > MAX_DOCUMENT_BYTES || !secret.contains(marker) {
+    if secret.is_empty() || bytes.len() > MAX_DOCUMENT_BYTES || !secret.contains(marker) {
         return Err(invalid(path, format!("expected {expected}")));
     }
     Ok(Secret::new(secret))

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::schema;
+use super::{numbers, schema};
 use crate::client::CallError;
 
 /// The longest tool name that all common clients accept.
@@ -52,12 +52,13 @@ pub(super) fn tool(entry: &CatalogEntry) -> Tool {
 }
 
 /// Returns the tool's JSON as text. An object is also returned as structured content, which
-/// protocol versions before 2026-07-28 allow for no other value.
+/// protocol versions before 2026-07-28 allow for no other value, unless that would round a number.
 pub(super) fn call_result(reply: Result<Box<RawValue>, CallError>) -> CallToolResult {
     match reply {
         Ok(output) => {
             let mut result = CallToolResult::success(vec![ContentBlock::text(output.get())]);
-            result.structured_content = serde_json::from_str(output.get()).ok().map(Value::Object);
+            let object = serde_json::from_str(output.get()).ok().map(Value::Object);
+            result.structured_content = object.filter(|_| numbers::is_exact(&output));
             result
         }
         Err(error) => CallToolResult::error(vec![ContentBlock::text(error_text(&error))]),
@@ -87,8 +88,14 @@ mod tests {
     }
 
     #[test]
-    fn only_an_object_is_structured_content() {
-        for (output, is_object) in [("{\"n\": 1.50}", true), ("[1]", false), ("null", false)] {
+    fn only_an_exact_object_is_structured_content() {
+        for (output, is_object) in [
+            (r#"{"n": [1.50, -0.30000000000000004, 18446744073709551615, 1E3]}"#, true),
+            (r#"{"n": [1234567890.123456789012]}"#, false),
+            (r#"{"n": 18446744073709551617}"#, false),
+            ("[1]", false),
+            ("null", false),
+        ] {
             let result = call_result(Ok(RawValue::from_string(output.to_owned()).unwrap()));
             assert_eq!(result.content, [ContentBlock::text(output)]);
             assert_eq!(result.structured_content.is_some(), is_object);

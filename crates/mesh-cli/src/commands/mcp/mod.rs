@@ -1,6 +1,7 @@
 //! `mesh mcp`, which serves a person's tools over the Model Context Protocol.
 
 mod convert;
+mod numbers;
 mod progress;
 mod schema;
 mod server;
@@ -58,7 +59,8 @@ pub(crate) fn run(args: &McpArgs, shell: &mut Shell) -> Result<Exit, Failure> {
 /// Runs one session until stdin is closed.
 async fn serve(tools: Arc<MeshTools>) -> Result<Exit, Failure> {
     let mut changes = tools.changes();
-    let session = match Server::new(tools).serve(stdio()).await {
+    let (input, output) = stdio();
+    let session = match Server::new(tools).serve((numbers::quote_arguments(input), output)).await {
         Ok(session) => session,
         Err(ServerInitializeError::ConnectionClosed(_)) => return Ok(Exit::Success),
         Err(error) => return Err(session_failure(&error)),

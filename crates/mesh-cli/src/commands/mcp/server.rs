@@ -9,9 +9,9 @@ use rmcp::model::{
 use rmcp::service::{RequestContext, SubscriptionContext};
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 
-use super::convert;
 use super::progress::with_progress;
 use super::tools::MeshTools;
+use super::{convert, numbers};
 
 pub(super) struct Server {
     tools: Arc<MeshTools>,
@@ -47,7 +47,7 @@ impl ServerHandler for Server {
         request: CallToolRequestParams,
         context: RequestContext<RoleServer>,
     ) -> Result<CallToolResponse, ErrorData> {
-        let input = serde_json::value::to_raw_value(&request.arguments.unwrap_or_default())
+        let input = numbers::unquote(request.arguments.as_ref())
             .map_err(|error| ErrorData::invalid_params(error.to_string(), None))?;
         let call = self.tools.call(&request.name, &input);
         let notify = |progress| context.peer.notify_progress(progress);

@@ -83,9 +83,14 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
     assert_contains!(&metrics, "backlog{consumer=\"prune.mail\"} 0");
     assert!(!metrics.contains("severity="), "{metrics}");
 
+    let dead = ["queues", mesh.host.name(), "mesh.events.dead"];
+    mesh.host.management().delete(&dead).await.unwrap();
+    let quorum = json!({ "x-queue-type": "quorum", "x-delivery-limit": mesh_core::topology::AmqpArgument::UNLIMITED_DELIVERIES });
+    standalone::create_first_dead_letter_queue(&mesh.host, quorum).await;
     project.write("mail.toml", MAIL);
     assert_contains!(project.ok(&["apply"]), "unbind prune.mail.events from", "mail.lost");
     assert!(!mesh.queues().await.contains("serve.mail.a"));
+    assert_contains!(project.ok(&["status"]), "deletes dead letters after 30 days", "healthy");
     for event in ["lost", "sent", "sent"] {
         mesh.publish(event).await;
     }

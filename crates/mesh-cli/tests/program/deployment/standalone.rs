@@ -9,6 +9,7 @@ use mesh_service::{Context, Event, Failure, Service, Tool};
 use mesh_tests::servers::nats::{Cluster, NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{self, Account, RabbitConfig, RabbitServer, VirtualHost};
 use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::first_mesh::Terminal;
 use super::up::metrics_of;
@@ -154,6 +155,39 @@ impl Bus {
         self.wait_for_handled("1\n2\n");
     }
 
+    /// Starts an ordered service, gives it two dead letters, and retires it.
+    fn ordered_dead_letter_needs_a_flag_and_a_conflict_stays(&self) {
+        let start = || Terminal(self.replica(0).env(ORDERED_VARIABLE, "1").spawn().unwrap());
+        let replica = start();
+        self.wait_for_http(0, "/readyz", "200 OK");
+        self.project.write("handled", "");
+        self.project.write("reject", "");
+        self.place(6);
+        block_until(|| self.mesh("dlq list").contains("stocktaking"));
+        fs::remove_file(self.project.path("reject")).unwrap();
+        // Windows tools start a file with a byte order mark.
+        for id in [7, 7, 8] {
+            self.project.write("order.json", format!("\u{feff}{{\"id\":{id}}}\r\n"));
+            let output = self.mesh("event publish shop.placed --id order-7 --file order.json");
+            assert_contains!(output, "published");
+        }
+        block_until(|| self.mesh("dlq list").contains("conflict"));
+
+        let kept = self.command("dlq replay --consumer stock").output().unwrap();
+        assert_eq!(kept.status.code(), Some(1));
+        assert_contains!(text(&kept.stdout), "the module is ordered", "under a new ID");
+        assert_contains!(
+            text(&kept.stderr),
+            "mesh dlq replay --consumer='stock' --out-of-order --url"
+        );
+        assert_contains!(self.mesh("dlq replay --consumer stock --out-of-order"), "replayed");
+        self.wait_for_handled("7\n6\n");
+        drop(replica);
+        block_until(|| {
+            self.mesh("consumer remove stock --force").contains("1 dead letters of stock stay")
+        });
+    }
+
     fn sigterm_drains(&self, mut replica: Terminal) {
         assert_contains!(self.mesh("consumer remove stock"), "still running");
         assert_contains!(self.mesh("consumer remove stock --pattern shop.placed"), "still handles");
@@ -223,6 +257,26 @@ async fn service_waits_for_a_stock_nats_server_and_runs_on_it() {
     bus.wait_for_http(0, "/readyz", "not ready");
     server.start().await.unwrap();
     bus.exercise(replica);
+    bus.ordered_dead_letter_needs_a_flag_and_a_conflict_stays();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn accounts_of_one_server_have_separate_stores() {
+    let account =
+        |name| format!("{name} {{ jetstream: enabled, users: [{{ user: {name}, password: p }}] }}");
+    let accounts = format!("accounts {{ {}, {} }}", account("staging"), account("production"));
+    let server = NatsServer::launch(NatsConfig::new().jetstream().with(accounts)).await.unwrap();
+    let mut bus = Bus::new(String::new());
+    for (user, handled) in [("staging", "7\n"), ("production", "7\n7\n")] {
+        bus.url = server.url().replace("://", &format!("://{user}:p@"));
+        let mut replica = bus.start(0);
+        bus.wait_for_http(0, "/readyz", "200 OK");
+        bus.mesh(r#"event publish shop.placed {"id":7} --id order-7"#);
+        bus.wait_for_handled(handled);
+        signal(replica.0.id(), Signal::TERM);
+        replica.0.wait().unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -253,6 +307,7 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
     let bus = Bus::on_rabbitmq(server, &host).await;
     let replica = bus.start(0);
     bus.wait_for_http(0, "/readyz", "200 OK");
+    assert!(!bus.mesh("status").contains("mesh.events.dead"));
 
     let queue = ["queues", host.name(), "standalone.stock.events"];
     host.management().delete(&queue).await.unwrap();
@@ -260,6 +315,26 @@ async fn service_runs_on_an_empty_virtual_host_and_restores_its_queue() {
     assert_contains!(bus.project.read("log-0"), "the queue was deleted");
     assert_eq!(restored["arguments"]["x-dead-letter-exchange"], "mesh.events.dead");
     bus.exercise(replica);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn dead_letter_queue_of_the_first_release_works_and_status_shows_its_age_limit() {
+    let server = rabbit::shared().await.unwrap();
+    let host = server.virtual_host().await.unwrap();
+    create_first_dead_letter_queue(&host, json!({ "x-queue-type": "classic" })).await;
+    let bus = Bus::on_rabbitmq(server, &host).await;
+    bus.ordered_dead_letter_needs_a_flag_and_a_conflict_stays();
+    assert_contains!(bus.mesh("status"), "deletes dead letters after 30 days");
+}
+
+/// Creates the queue with `arguments`, and with the limits that version 0.1.0 gives it.
+pub(super) async fn create_first_dead_letter_queue(host: &VirtualHost, mut arguments: Value) {
+    arguments["x-message-ttl"] = 2_592_000_000_u64.into();
+    arguments["x-max-length-bytes"] = (64 << 20).into();
+    arguments["x-overflow"] = "reject-publish".into();
+    let queue = json!({ "durable": true, "arguments": arguments });
+    host.management().put(&["queues", host.name(), "mesh.events.dead"], &queue).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -384,10 +384,20 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     assert_contains!(project.run(1, &["status"]), "n1.stock  1");
     assert_contains!(project.ok(&["apply --yes --prune"]), "applied");
 
+    let connection = project.connect(".mesh/credentials/n1.audit.json").await.unwrap();
+    let manifest = ModuleManifest::parse("", &project.read("audit.toml")).unwrap();
+    let broker = Broker::builder(connection).manifest(&manifest).build().unwrap();
+    let reject = |_| std::future::ready(Err(mesh_sdk::HandlerError::reject("no")));
+    broker.subscribe("shop.>", reject).await.unwrap();
+    block_until(|| project.ok(&["dlq list"]).contains("n1.audit"));
+    broker.close(TIMEOUT).await;
+    project.place_order().await;
+
     project.edit("mesh.toml", audit, "");
     let consumer = "the consumer of n1.audit with a backlog of 1";
     block_until(|| {
-        project.ok(&["apply --prune --dry-run"]).contains(&format!("delete {consumer}"))
+        let plan = project.ok(&["apply --prune --dry-run"]);
+        plan.contains(&format!("delete {consumer}\n  1 dead letters of n1.audit stay"))
     });
     assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated n1.audit");
     project.assert_denied(".mesh/credentials/n1.audit.json").await;

@@ -39,8 +39,9 @@ impl Fixture {
     fn consumer(&self, name: &str, pattern: &str) -> Process {
         let source = format!(
             "import os, meshbus\n\
-             service = meshbus.Service('{name}', endpoints=os.environ['HTTP'])\n\
-             @service.on('{pattern}', ordered_by='/none')\n\
+             service = meshbus.Service('{name}', endpoints=os.environ['HTTP'], \
+                 delivery={{'ordered': True, 'max_in_flight': 1}})\n\
+             @service.on('{pattern}')\n\
              def handle(_: object, event: meshbus.Event): print(event.name, event.json)\n\
              service.run()"
         );
@@ -553,7 +554,7 @@ async fn dead_letter_is_replayed_although_its_echo_was_skipped() {
     bridge.wait_for_count("all", "skipped", 1);
     fixture.pika(&json!(["declare", "out", {}]));
     block_until(|| fixture.mesh("dlq list").contains("shop.placed"));
-    fixture.mesh("dlq replay --event shop.placed");
+    fixture.mesh("dlq replay --event shop.placed --out-of-order");
     fixture.expect("out", &["1"]);
 }
 

@@ -52,7 +52,7 @@ impl User {
         let move_ports = format!("s/127.0.0.1:4222/{listen}/; s/127.0.0.1:8222/{monitor}/");
         let script = script
             .replace("mesh init\n", &format!("mesh init\nsed -i.old '{move_ports}' mesh.toml\n"))
-            .replace("nats-server -js", &format!("nats-server -js -p {}", listen.port()))
+            .replace("nats-server -c", &format!("nats-server -p {} -c", listen.port()))
             .replace("localhost:4222", &listen.to_string());
 
         let mut shell = Command::new("sh");
@@ -112,7 +112,7 @@ async fn run_and_deploy(user: &User, guide: &str, activate: &str) {
     let script = |words| format!("{activate}\n{}", block(guide, words));
     user.run(&format!("{activate}\nmesh demo"));
 
-    let terminal = user.spawn(&script("nats-server -js"));
+    let terminal = user.spawn(&script("nats-server -c"));
     let publish = format!("export MESH_URL=nats://localhost:4222\n{}", script("mesh dlq list"));
     user.repeat_until(&publish, "reserved order 7").await;
     wait_until(async || user.run(&publish).contains("data.id: ")).await;

@@ -307,6 +307,7 @@ impl LogAdministration for Client {
                 consumer: Resource::Consumer(name.clone()),
                 filters: consumer.spec.filters.clone(),
                 sequence: oldest.map_or(consumer.cursor, |sequence| sequence - 1),
+                delivered: consumer.cursor,
                 last_ack: None,
                 backlog: (pending.count() + consumer.unacked.len()) as u64,
                 in_flight: consumer.unacked.len() as u64,

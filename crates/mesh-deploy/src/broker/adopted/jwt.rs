@@ -323,8 +323,7 @@ fn can_test(creds: &str) -> bool {
 }
 
 fn read_jwt(path: &str) -> Option<UserJwt> {
-    let text = read::regular(Path::new(path), MAX_DOCUMENT_BYTES).ok()?;
-    UserJwt::from_creds(&String::from_utf8_lossy(&text))
+    UserJwt::from_creds(&read::text(Path::new(path), MAX_DOCUMENT_BYTES).ok()?)
 }
 
 /// Returns a step unless the users are divided among the accounts as the export says.

@@ -109,11 +109,10 @@ async fn through_management(
         check_permissions(amqp, &management, &export, status).await?;
     }
     status.alarms.extend(policies::alarms(&export.adapt(amqp.layout()?), &export));
-    if export.is_lavinmq()
-        && let Ok(reader) = "controller".parse()
-    {
+    if let Ok(reader) = "controller".parse() {
         let dead = management.api.queue(&ConsumerRef::new(StreamName::EventsDead, reader)).await;
-        status.alarms.extend(dead.map_err(api_error)?.as_ref().and_then(overflow_alarm));
+        let alarm = if export.is_lavinmq() { overflow_alarm } else { usage_alarm };
+        status.alarms.extend(dead.map_err(api_error)?.as_ref().and_then(alarm));
     }
     let mut leftovers = Vec::new();
     for change in queues::changes(None, amqp, &export, Some(controller)).await? {
@@ -157,6 +156,13 @@ async fn check_dead_letter_exchanges(
         }
     }
     Ok(())
+}
+
+fn usage_alarm(dead: &QueueInfo) -> Option<Alarm> {
+    let mut alarm =
+        Alarm::dead_letter_usage(dead.bytes.saturating_mul(100).checked_div(dead.max_bytes?)?)?;
+    "replay or drop some with `mesh dlq`".clone_into(&mut alarm.hint);
+    Some(alarm)
 }
 
 /// Warns if LavinMQ's dead-letter queue has a size limit, and has used half of it.
@@ -229,7 +235,8 @@ impl Amqp {
              destroy them"
         );
         let hint = "exempt the queue from the policy that `mesh status` names, as \
-            docs/reference/brokers.md shows; or rescue them with `mesh dlq replay --all`";
+            docs/reference/brokers.md shows; or rescue them with `mesh dlq replay --all`, which \
+            says if some need a flag";
         Err(Error::refused(message, hint))
     }
 }
@@ -243,6 +250,7 @@ mod tests {
         for (max_bytes, expected) in [(None, false), (Some(102), false), (Some(100), true)] {
             let queue = QueueInfo { bytes: 50, max_bytes, ..QueueInfo::default() };
             assert_eq!(overflow_alarm(&queue).is_some(), expected);
+            assert_eq!(usage_alarm(&queue).is_some(), expected);
         }
     }
 }

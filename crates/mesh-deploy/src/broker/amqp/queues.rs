@@ -48,7 +48,12 @@ pub(super) async fn changes(
             changes.push(Change::Create { name: consumer.to_string() });
         } else if is_ours {
             let backlog = backlog(&management, &consumer, controller).await?;
-            changes.push(Change::Delete { broker: BrokerKind::Amqp, consumer, backlog });
+            changes.push(Change::Delete {
+                broker: BrokerKind::Amqp,
+                consumer,
+                backlog,
+                dead_letters: None,
+            });
         }
     }
 

@@ -256,9 +256,8 @@ impl<'a> Reference<'a> {
 }
 
 fn read_without_newline(path: &Path) -> io::Result<Vec<u8>> {
-    let bytes = read::regular(path, MAX_SECRET_BYTES + 2)?;
-    let line = bytes.strip_suffix(b"\r\n").or_else(|| bytes.strip_suffix(b"\n"));
-    Ok(line.unwrap_or(&bytes).to_vec())
+    let text = read::text(path, MAX_SECRET_BYTES + "\u{feff}\r\n".len())?;
+    Ok(text.strip_suffix("\r\n").or_else(|| text.strip_suffix('\n')).unwrap_or(&text).into())
 }
 
 /// Returns the key that encrypts the secrets, or `None` if no module has had one.

@@ -187,7 +187,10 @@ async fn streams_match_the_protocol() {
         ),
         (
             "EVENTS_DEAD",
-            stream(json!(["mesh.events.dead"]), json!({ "max_age": 30 * day, "max_msg_size": -1 })),
+            stream(
+                json!(["mesh.events.dead"]),
+                json!({ "max_bytes": 256 << 20, "max_msg_size": -1 }),
+            ),
         ),
         (
             "ADVISORIES",

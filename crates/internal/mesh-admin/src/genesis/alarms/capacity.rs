@@ -14,20 +14,22 @@ use crate::genesis::resources::{ConsumerStatus, StreamStatus, percent};
 use crate::genesis::run::Genesis;
 
 /// The share of a limit, in percent, at which an alarm is raised.
-const ALARM_PERCENT: u64 = 80;
+pub(crate) const ALARM_PERCENT: u64 = 80;
 /// The number of stored events from which their average size is trusted.
 const MIN_SAMPLE: u64 = 1000;
 
 /// Returns an alarm if a stream is near its limit of bytes or consumers.
 pub(crate) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
     let stream = status.stream;
+    if stream == StreamName::EventsDead {
+        return Alarm::dead_letter_usage(status.bytes_percent?);
+    }
     if let Some(percent) = status.bytes_percent.filter(|percent| *percent >= ALARM_PERCENT) {
         let hint = match stream {
             StreamName::Events => {
                 "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
                  then raise `max_bytes` in `[bus.events]` and run `mesh apply`"
             }
-            StreamName::EventsDead => "run `mesh dlq list`, then replay or drop dead letters",
             StreamName::Advisories => "check that `mesh up` is running",
             _ => "check that the stream's consumers are running",
         };

@@ -4,19 +4,21 @@ use std::time::Duration;
 
 use mesh_core::dead_letter::DeadLetterReason;
 use mesh_core::port::{
-    Administration, Drift, LogAdministration, Position, Setting, TransportError,
+    Administration, Drift, LogAdministration, Position, Resource, Setting, TransportError,
 };
 use mesh_core::time::Timestamp;
-use mesh_core::topology::{StreamName, Topology};
+use mesh_core::topology::{AmqpArgument, StreamName, Topology};
 
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind, Cause};
 use crate::genesis::floors::event_consumers;
 use crate::genesis::plan::streams_only;
+use crate::genesis::reading::Reading;
 use crate::genesis::resources::DeadLetters;
 use crate::genesis::run::{Report, SkippedCheck};
 
 /// The time within which maintenance normally forwards a failure record.
 const FORWARDING_TIME: Duration = Duration::from_secs(5);
+const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
 /// Returns an alarm if failure records are overdue, or if no dead letter shows that events failed.
 pub(crate) async fn waiting_records(
@@ -71,6 +73,32 @@ pub(crate) async fn exchanges(
         .iter()
         .map(|drift| Alarm::no_dead_letter_argument(&drift.resource.to_string()))
         .collect())
+}
+
+/// Returns whether `drift` is a limit of RabbitMQ's dead-letter queue. The queue works with any.
+pub(crate) fn is_queue_limit(drift: &Drift) -> bool {
+    let is = |name| drift.is(&Resource::Stream(StreamName::EventsDead), Setting::Declared(name));
+    is(AmqpArgument::TTL) || is(AmqpArgument::MAX_BYTES)
+}
+
+/// On AMQP, returns a notice if the dead-letter queue was created with other limits.
+pub(crate) async fn queue_limits(
+    admin: &dyn Administration,
+    topology: &Topology,
+) -> Result<Option<Alarm>, TransportError> {
+    let drift = admin.compare(&streams_only(topology.stream(StreamName::EventsDead))).await;
+    let limits = Reading::of(drift.map(Some))?.found().into_iter().flatten().filter(is_queue_limit);
+    let describe = |Drift { setting, found, expected, .. }| match found.parse::<u64>() {
+        Ok(millis) if setting == Setting::Declared(AmqpArgument::TTL) => {
+            format!("deletes dead letters after {} days", millis / DAY_MILLIS)
+        }
+        _ => format!("has the size limit {found}, not {expected}"),
+    };
+    let limits = Vec::from_iter(limits.map(describe));
+    let hint = "a queue keeps its limits: once `mesh dlq list` shows nothing, delete the queue, and \
+                run `mesh apply`; with a URL, a running service creates it";
+    let message = format!("mesh.events.dead {}", limits.join(", and "));
+    Ok((!limits.is_empty()).then(|| Alarm::new(Kind::Notice, message, hint)))
 }
 
 /// Returns the alarms about new dead letters, and about the aged-out events that they report.

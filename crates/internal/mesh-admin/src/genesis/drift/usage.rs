@@ -76,7 +76,8 @@ impl Usage<'_> {
         }
     }
 
-    /// Returns a subject with unsettled events that the consumer's new filters do not match.
+    /// Returns a subject that the consumer's new filters do not match, and whose events may be unsettled
+    /// or waiting to become dead letters. Maintenance would take their failure records for forged.
     async fn dropped_subject(
         &self,
         consumer: &ConsumerRef,
@@ -86,12 +87,16 @@ impl Usage<'_> {
         let Some(spec) = spec else { return Ok(None) };
         let log = self.controller.require_log()?;
         let Some(floor) = log.ack_floor(consumer).await? else { return Ok(None) };
+        // A record is stored before the floor passes its event.
+        let records = log.subjects(StreamName::Advisories).await?;
+        let has_records =
+            records.keys().any(|it| it.tokens().last() == Some(consumer.consumer.as_str()));
         for subject in log.subjects(StreamName::Events).await?.into_keys() {
             let matches =
                 |filters: &[Filter]| filters.iter().any(|filter| filter.matches(&subject));
             if matches(&floor.filters) && !matches(&spec.filters) {
                 let last = log.read(StreamName::Events, Position::LastBySubject(subject.clone()));
-                if last.await?.is_some_and(|last| last.sequence > floor.sequence) {
+                if has_records || last.await?.is_some_and(|last| last.sequence > floor.sequence) {
                     return Ok(Some(subject));
                 }
             }

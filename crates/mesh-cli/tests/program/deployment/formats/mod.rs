@@ -17,19 +17,19 @@ const LOOPBACK: &str = "127.0.0.1:";
 
 /// Unpacks the archive `name` of each release, and returns it with the ports that it now uses.
 ///
-/// With `MESH_WRITE_FORMATS`, the files that `record` leaves first become this version's archive.
+/// The files that `record` leaves first become the archive of the release in `MESH_WRITE_FORMATS`.
 async fn releases(name: &str, record: impl AsyncFnOnce(&Project)) -> Vec<(Project, Vec<Port>)> {
-    if env::var_os("MESH_WRITE_FORMATS").is_some() {
+    if let Some(release) = env::var_os("MESH_WRITE_FORMATS") {
         let project = Project::empty();
         record(&project).await;
         let root = project.dir.path().canonicalize().unwrap();
         let archive = pack(&root, &root).replace(root.to_str().unwrap(), DIR_PLACEHOLDER);
-        let dir = Path::new(FIXTURES).join(env!("CARGO_PKG_VERSION"));
+        let dir = Path::new(FIXTURES).join(release);
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join(name), archive).unwrap();
     }
-    let versions = entries(Path::new(FIXTURES)).into_iter().filter(|path| path.is_dir());
-    let archives = versions.map(|version| fs::read_to_string(version.join(name)).unwrap());
+    let files = entries(Path::new(FIXTURES)).into_iter().map(|release| release.join(name));
+    let archives = files.filter(|file| file.exists()).map(|file| fs::read_to_string(file).unwrap());
     let releases = Vec::from_iter(archives.map(|archive| unpack(&archive)));
     assert!(!releases.is_empty(), "no release in {FIXTURES}");
     releases

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use mesh_conformance::adapter::dedup::key;
+use mesh_conformance::adapter::dedup::{PROCESSED, SUCCEEDED, key};
 use mesh_core::identity::Principal;
 use mesh_core::message::Message;
 use mesh_core::mx::Profile;
 use mesh_core::port::Position;
 use mesh_core::store::{
-    DedupStatus, DedupStore, KeyValue, RunFailure, RunHistory, RunKey, RunOutcome,
+    DedupStatus, DedupStore, Fingerprint, KeyValue, RunFailure, RunHistory, RunKey, RunOutcome,
 };
 use mesh_core::time::Timestamp;
 use mesh_core::topology::StreamName;
@@ -47,7 +47,7 @@ fn failure() -> RunOutcome {
 }
 
 async fn record_runs(store: &dyn DedupStore) {
-    let successes = HANDLED.map(|id| (key(id), RunOutcome::Succeeded));
+    let successes = HANDLED.map(|id| (key(id), SUCCEEDED));
     for (run, outcome) in successes.into_iter().chain(failed_runs().map(|run| (run, failure()))) {
         store.begin(&run, &RunHistory::default()).await.unwrap();
         store.finish(&run, outcome).await.unwrap();
@@ -57,8 +57,12 @@ async fn record_runs(store: &dyn DedupStore) {
 async fn assert_runs(store: &dyn DedupStore) {
     let status = async |run| store.begin(&run, &RunHistory::default()).await.unwrap();
     for id in HANDLED {
-        assert_eq!(status(key(id)).await, DedupStatus::Processed, "{id}");
+        // 0.1.0 has no fingerprints.
+        let expected = [PROCESSED, DedupStatus::Processed(Fingerprint::UNKNOWN)];
+        assert!(expected.contains(&status(key(id)).await), "{id}");
     }
+    store.finish(&key("new"), SUCCEEDED).await.unwrap();
+    assert_eq!(status(key("new")).await, PROCESSED);
     let history = RunHistory::default().after(failure()).unwrap();
     for run in failed_runs() {
         assert_eq!(status(run).await, DedupStatus::Changed(history.clone()));

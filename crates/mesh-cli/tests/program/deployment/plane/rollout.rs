@@ -187,6 +187,28 @@ fn full_tier_events_that_a_removed_pattern_collects_during_a_rollout_need_prune(
 
 #[test]
 #[ignore = "full tier"]
+fn full_tier_events_for_a_release_that_is_rolled_back_are_kept() {
+    let mut plane = Plane::on_nats();
+    plane.assign("shop", "1", &["n2"], "emits = ['tock', 'late']");
+    plane.assign("stock", "1", &["n1"], "consumes = ['shop.tock']");
+    plane.start();
+
+    let gate = plane.machines.path().join("gate");
+    let script =
+        format!("echo waiting; until [ -e {} ]; do sleep 0.1; done; exit 1", gate.display());
+    let run = format!("command = ['sh', '-c', '{script}']");
+    plane.assign_with("stock", "2", &["n1"], "consumes = ['shop.tock', 'shop.late']", &run);
+    plane.spawn_apply();
+    plane.expect("n1", "stock | waiting");
+    plane.project.ok(&["event publish late {} --credential .mesh/credentials/n2.shop.json"]);
+    fs::write(gate, "").unwrap();
+
+    assert_eq!(plane.wait("apply"), Some(1));
+    assert_contains!(plane.log("apply"), "rolled back", "shop.late would be dropped", "--prune");
+}
+
+#[test]
+#[ignore = "full tier"]
 fn full_tier_superseded_apply_does_not_report_success() {
     let mut plane = web_on_both_nodes();
     plane.assign("web", "stuck", NODES, WEB);
