@@ -296,7 +296,7 @@ def _pydantic(annotation: Any) -> Callable[[str, str], Any]:
     def validate(text: str, path: str) -> Any:
         try:
             value = adapter.validate_json(text)
-            # pydantic's parser reads a `Decimal` through a float. It has checked the types, and this restores the digits.
+            # pydantic's parser reads a `Decimal` through a float. It has checked the types; this adds the digits.
             if has_decimal and _LONG_NUMBER.search(text):
                 return adapter.validate_python(json.loads(text, parse_float=_Number), strict=False)
             return value

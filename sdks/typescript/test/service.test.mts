@@ -61,7 +61,10 @@ test("a task that outlives its handler inherits nothing", async (t) => {
   ended.resolve();
   await worker;
   await mesh.settle();
-  assert.deepEqual(seen, [["early", "tenant=a"], ["late", null]]);
+  assert.deepEqual(seen, [
+    ["early", "tenant=a"],
+    ["late", null],
+  ]);
   assert.match(log.mock.calls[0].arguments.join(" "), /outlived the handler for shop\.placed/);
 });
 

@@ -7,7 +7,8 @@
 //! Processes notice the marker at different times, so the marker alone would move them one by one, and
 //! events on the two brokers could overtake each other. A switch therefore creates the marker while
 //! EVENTS is closed, and waits for the publishers to report it. Opening EVENTS then moves them all at
-//! once. If the time is up first, it deletes the marker again. A rollback closes EVENTS first, and then deletes the marker.
+//! once. If the time is up first, it deletes the marker again. A rollback closes EVENTS first, and
+//! then deletes the marker.
 
 use std::collections::BTreeSet;
 

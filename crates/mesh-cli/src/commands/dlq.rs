@@ -129,12 +129,13 @@ fn parse_time(text: &str) -> Result<Timestamp, &'static str> {
 }
 
 pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Failure> {
-    let (args, needs_selection) = match command {
-        Command::Groups(args) | Command::List(args) | Command::Show(args) => (args, false),
-        Command::Replay(ReplayArgs { change: args, .. }) | Command::Drop(args) => {
-            (&args.select, !args.all)
+    let (args, change) = match command {
+        Command::Groups(args) | Command::List(args) | Command::Show(args) => (args, None),
+        Command::Replay(ReplayArgs { change, .. }) | Command::Drop(change) => {
+            (&change.select, Some(change))
         }
     };
+    let takes_all = change.is_some_and(|change| change.all);
     let mut selection = Selection {
         ids: args.ids.iter().cloned().collect(),
         consumer: args.consumer.clone(),
@@ -145,7 +146,7 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
         since: args.since,
         before: args.before,
     };
-    if needs_selection && selection == Selection::default() {
+    if change.is_some() && !takes_all && selection == Selection::default() {
         let hint = "pass IDs from `mesh dlq list`, a filter such as --consumer, or --all";
         return Err(Failure::new("no dead letters selected", hint));
     }
@@ -167,7 +168,7 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
             return until_interrupted(execute(&request, Store::Remote(&remote), &selection, shell));
         }
     };
-    if let Command::Replay(_) | Command::Drop(_) = command {
+    if change.is_some() {
         shell.audit(&project);
     }
     let files = project.files()?;
@@ -175,7 +176,6 @@ pub(crate) fn run(Dlq { command }: &Dlq, shell: &mut Shell) -> Result<Exit, Fail
     if matches!(command, Command::Replay(_)) {
         project.check_replay()?;
     }
-    let takes_all = matches!(command, Command::Replay(ReplayArgs { change, .. }) | Command::Drop(change) if change.all);
     until_interrupted(async {
         if !takes_all {
             project.check_listing().await?;

@@ -111,7 +111,8 @@ async fn wait_until_drained(old: &Deployment, controller: &Connection) -> Result
             let listed = remaining[..remaining.len().min(LISTED)].join(", ");
             let message = format!("cannot move to a cluster: the bus is not drained: {listed}");
             let hint = "stop the publishers, let the consumers catch up, and replay or drop \
-                        the dead letters as docs/guides/dead-letters.md describes; when `mesh status` shows nothing left, try again";
+                        the dead letters as docs/guides/dead-letters.md describes; when \
+                        `mesh status` shows nothing left, try again";
             return Err(Error::refused(message, hint));
         }
         sleep(POLL_INTERVAL).await;

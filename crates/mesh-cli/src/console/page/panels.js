@@ -243,6 +243,6 @@ function group(state, { id, count: size, consumer, event, reason, error, last },
   return h("div.group", summary, isOpen && h("div.details",
     !state.snapshot.options && h("p.muted", "To replay them, run this on the controller's machine:"),
     h("div.command", h("code", command), h("button", action("copy", command), "Copy")),
-    h("p.muted", prose("An ordered module's dead letters also need `--out-of-order`, because they can undo later events.")),
+    h("p.muted", prose("For an ordered module, a replay can undo later events, so it needs `--out-of-order`.")),
     state.snapshot.has_contents ? samples.map(sample) : h("p.muted", prose(hidden))));
 }

@@ -85,7 +85,7 @@ async fn apply_removes_bindings_and_prunes_queues_with_their_real_backlog() {
 
     let dead = ["queues", mesh.host.name(), "mesh.events.dead"];
     mesh.host.management().delete(&dead).await.unwrap();
-    let quorum = json!({ "x-queue-type": "quorum", "x-delivery-limit": mesh_core::topology::AmqpArgument::UNLIMITED_DELIVERIES });
+    let quorum = json!({ "x-queue-type": "quorum", "x-delivery-limit": i32::MAX });
     standalone::create_first_dead_letter_queue(&mesh.host, quorum).await;
     project.write("mail.toml", MAIL);
     assert_contains!(project.ok(&["apply"]), "unbind prune.mail.events from", "mail.lost");

@@ -95,8 +95,8 @@ pub(crate) async fn queue_limits(
         _ => format!("has the size limit {found}, not {expected}"),
     };
     let limits = Vec::from_iter(limits.map(describe));
-    let hint = "a queue keeps its limits: once `mesh dlq list` shows nothing, delete the queue, and \
-                run `mesh apply`; with a URL, a running service creates it";
+    let hint = "a queue keeps its limits: stop the modules, empty it with `mesh dlq`, delete it, \
+                and run `mesh apply`; with a URL, start a service instead";
     let message = format!("mesh.events.dead {}", limits.join(", and "));
     Ok((!limits.is_empty()).then(|| Alarm::new(Kind::Notice, message, hint)))
 }
