@@ -78,9 +78,10 @@ impl<S: Session> ConnectionSlot<S> {
     /// Must be called in the tokio runtime that will run the connection's tasks.
     #[must_use]
     pub fn new(first: Arc<S>) -> Arc<Self> {
-        let phase = Phase::Connected(Arc::clone(&first));
-        let slot = Self::with_phase(first.id(), phase, ConnectionState::Connected);
-        slot.suspension.trust(&*first);
+        let interval = first.ping_interval();
+        let slot =
+            Self::with_phase(first.id(), Phase::Connected(first), ConnectionState::Connected);
+        slot.suspension.trust_for(interval);
         slot
     }
 

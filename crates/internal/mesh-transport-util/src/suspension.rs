@@ -67,14 +67,14 @@ impl SuspensionWatch {
                 let error = TransportError::new(ErrorKind::Disconnected, Operation::Connect);
                 return error.with_detail(detail);
             }
-            self.trust(session);
+            self.trust_for(interval);
             let _ = timeout(interval / 4, self.requested.notified()).await;
         }
     }
 
-    /// Lets operations use `session`, which is known to work, for one ping interval.
-    pub(crate) fn trust(&self, session: &impl Session) {
-        self.postpone_check(from_now(session.ping_interval()));
+    /// Lets operations use the session, which is known to work, for `interval`.
+    pub(crate) fn trust_for(&self, interval: Duration) {
+        self.postpone_check(from_now(interval));
     }
 
     /// Also releases the operations that wait for a check.
