@@ -5,7 +5,7 @@ import functools
 import json
 import math
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -64,7 +64,11 @@ _MASK = "*" * 10
 
 def _refuse_lost_value(original: Any, sent: object) -> None:
     """pydantic writes NaN and infinity as `null`, and a secret as asterisks."""
-    if isinstance(sent, dict | list):
+    if isinstance(original, Iterator):
+        # Serialising has consumed it, so a real `None` looks like a lost value.
+        if _has_placeholder(sent):
+            raise ValueError("an `Iterable` field has None, NaN or a secret; declare it as a `list`")
+    elif isinstance(sent, dict | list):
         if isinstance(original, dict) and isinstance(sent, dict):
             original, sent = [*original, *original.values()], [*sent, *sent.values()]
         # The comparison is quick, and most parts of a payload are equal.
@@ -75,6 +79,12 @@ def _refuse_lost_value(original: Any, sent: object) -> None:
         raise ValueError(f"JSON has no {original}")
     elif hasattr(original, "get_secret_value") and sent in (str(original) or _MASK, _MASK):
         raise ValueError(f"a {type(original).__name__} would be sent as asterisks; pass its `get_secret_value()`")
+
+
+def _has_placeholder(sent: object) -> bool:
+    if isinstance(sent, dict):
+        sent = [*sent, *sent.values()]
+    return any(map(_has_placeholder, sent)) if isinstance(sent, list) else sent in (None, _MASK)
 
 
 def _refuse_repeated_key(members: list[tuple[str, object]]) -> None:

@@ -6,7 +6,7 @@ import json
 import re
 import tomllib
 import unittest
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
@@ -102,6 +102,14 @@ class PayloadTest(unittest.TestCase):
                 with self.assertRaisesRegex(MeshError, message):
                     encode(value)
         self.assertEqual(json.loads(encode(Account(extra="**********")))["extra"], "**********")
+
+        class Samples(BaseModel):
+            values: Iterable[Any]
+
+        for value in float("nan"), {"token": SecretStr("s3cr3t")}:
+            with self.assertRaisesRegex(MeshError, "declare it as a `list`"):
+                encode(Samples(values=[value]))
+        self.assertEqual(encode(Samples(values=["annulled"])), '{"values":["annulled"]}')
 
         amount = "1234567890.123456789012"
         text = f'{{"balance": {amount}, "extra": 0.5}}'
