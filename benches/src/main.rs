@@ -21,7 +21,7 @@ mod usage;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum as _};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::project::Bus;
@@ -53,7 +53,7 @@ enum Command {
         #[arg(default_values_t = [10, 100, 1000], value_parser = clap::value_parser!(u16).range(1..))]
         modules: Vec<u16>,
         /// Measure only this kind of bus.
-        #[arg(long, value_enum, default_values_t = [Bus::Default, Bus::SyncInterval, Bus::Cluster])]
+        #[arg(long, value_enum, default_values_t = Bus::value_variants().to_vec())]
         bus: Vec<Bus>,
     },
     /// Compare the parsers, codecs and guards of `mesh-core` with `url`, serde and governor.

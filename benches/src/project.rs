@@ -47,6 +47,14 @@ pub(crate) enum Bus {
     SyncInterval,
     /// Three servers with their default settings.
     Cluster,
+    /// Three servers that sync every two minutes.
+    ClusterSyncInterval,
+}
+
+impl Bus {
+    fn is_cluster(self) -> bool {
+        matches!(self, Self::Cluster | Self::ClusterSyncInterval)
+    }
 }
 
 /// A running mesh. Dropping it stops the mesh and removes its files.
@@ -68,7 +76,7 @@ impl Project {
         bus: Bus,
         rabbitmq: Option<&RabbitServer>,
     ) -> Result<Self> {
-        let members: &[_] = if bus == Bus::Cluster { &MEMBERS } else { &[] };
+        let members: &[_] = if bus.is_cluster() { &MEMBERS } else { &[] };
         let mut ports = Vec::new();
         for _ in 0..members.len().max(1) {
             ports.push([Port::reserve()?, Port::reserve()?, Port::reserve()?, Port::reserve()?]);
@@ -170,16 +178,19 @@ fn member_dir(name: &str) -> String {
 
 /// Returns the tables of the mesh file that describe `bus`.
 fn bus_tables(bus: Bus, ports: &[[Port; 4]]) -> String {
-    let mut tables = String::new();
+    let mut tables = String::from("\n[bus]\n");
+    if matches!(bus, Bus::SyncInterval | Bus::ClusterSyncInterval) {
+        tables += "sync_interval = '2m'\n";
+    }
     for (name, ports) in MEMBERS.iter().zip(ports) {
         let [client, monitor, route, admin] = ports.each_ref().map(Port::address);
-        tables += &match bus {
-            Bus::Cluster => format!(
+        tables += &if bus.is_cluster() {
+            format!(
                 "\n[[bus.servers]]\nname = '{name}'\nclient = '{client}'\n\
                  route = '{route}'\nadmin = '{admin}'\n"
-            ),
-            Bus::SyncInterval => format!("\n[bus]\nlisten = '{client}'\nsync_interval = '2m'\n"),
-            Bus::Default => format!("\n[bus]\nlisten = '{client}'\n"),
+            )
+        } else {
+            format!("listen = '{client}'\n")
         };
         tables += &format!("monitor = '{monitor}'\n");
     }
