@@ -26,12 +26,13 @@ pub(crate) fn describe_backlog(broker: BrokerKind, consumer: &ConsumerRef, backl
 pub(crate) fn describe_dead_letters(name: &str, count: Option<u64>) -> Option<String> {
     let letters = match count {
         Some(0) => return None,
-        Some(count) => format!("{count} dead letters"),
-        None => "any dead letters".to_owned(),
+        Some(1) => format!("1 dead letter of {name} stays"),
+        Some(count) => format!("{count} dead letters of {name} stay"),
+        None => format!("any dead letters of {name} stay"),
     };
     Some(format!(
-        "{letters} of {name} stay, but can be replayed only while it consumes their events; save them \
-         with `mesh dlq show --consumer {name} --json`"
+        "{letters}, but a replay works only while {name} consumes the event; save a copy with \
+         `mesh dlq show --consumer {name} --json`"
     ))
 }
 

@@ -155,22 +155,34 @@ impl Bus {
         self.wait_for_handled("1\n2\n");
     }
 
-    /// Starts an ordered service, gives it two dead letters, and retires it.
+    /// Starts an ordered service, gives it two dead letters, and retires it. The conflict reaches
+    /// another replica than the first event, with which it shares only the store.
     fn ordered_dead_letter_needs_a_flag_and_a_conflict_stays(&self) {
-        let start = || Terminal(self.replica(0).env(ORDERED_VARIABLE, "1").spawn().unwrap());
-        let replica = start();
-        self.wait_for_http(0, "/readyz", "200 OK");
+        let start = |index| {
+            let variables = [(ORDERED_VARIABLE, "1"), ("MESH_STATE", "state-0")];
+            let replica = Terminal(self.replica(index).envs(variables).spawn().unwrap());
+            self.wait_for_http(index, "/readyz", "200 OK");
+            replica
+        };
+        let publish = |id| {
+            // Windows tools start a file with a byte order mark.
+            self.project.write("order.json", format!("\u{feff}{{\"id\":{id}}}\r\n"));
+            let output = self.mesh("event publish shop.placed --id order-7 --file order.json");
+            assert_contains!(output, "published");
+        };
+        let mut first = start(0);
         self.project.write("handled", "");
         self.project.write("reject", "");
         self.place(6);
         block_until(|| self.mesh("dlq list").contains("stocktaking"));
         fs::remove_file(self.project.path("reject")).unwrap();
-        // Windows tools start a file with a byte order mark.
-        for id in [7, 7, 8] {
-            self.project.write("order.json", format!("\u{feff}{{\"id\":{id}}}\r\n"));
-            let output = self.mesh("event publish shop.placed --id order-7 --file order.json");
-            assert_contains!(output, "published");
-        }
+        publish(7);
+        self.wait_for_handled("7\n");
+        let second = start(1);
+        signal(first.0.id(), Signal::TERM);
+        first.0.wait().unwrap();
+        publish(7);
+        publish(8);
         block_until(|| self.mesh("dlq list").contains("conflict"));
 
         let kept = self.command("dlq replay --consumer stock").output().unwrap();
@@ -182,9 +194,9 @@ impl Bus {
         );
         assert_contains!(self.mesh("dlq replay --consumer stock --out-of-order"), "replayed");
         self.wait_for_handled("7\n6\n");
-        drop(replica);
+        drop(second);
         block_until(|| {
-            self.mesh("consumer remove stock --force").contains("1 dead letters of stock stay")
+            self.mesh("consumer remove stock --force").contains("1 dead letter of stock stays")
         });
     }
 

@@ -397,7 +397,7 @@ async fn apply_adds_modules_and_prunes_only_on_request() {
     let consumer = "the consumer of n1.audit with a backlog of 1";
     block_until(|| {
         let plan = project.ok(&["apply --prune --dry-run"]);
-        plan.contains(&format!("delete {consumer}\n  1 dead letters of n1.audit stay"))
+        plan.contains(&format!("delete {consumer}\n  1 dead letter of n1.audit stays"))
     });
     assert_contains!(project.ok(&["apply"]), &format!("keep {consumer}"), "deactivated n1.audit");
     project.assert_denied(".mesh/credentials/n1.audit.json").await;
