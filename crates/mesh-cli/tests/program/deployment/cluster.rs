@@ -50,7 +50,7 @@ async fn full_tier_guide_works_as_written() {
     terminals.remove("b");
     terminals.extend(follow(&project, replace));
 
-    project.edit("guide/mesh.toml", "[] }]\n", "[] }]\n[bus]\nsync_interval = 'always'\n");
+    project.edit("guide/mesh.toml", "[] }]\n", "[] }]\n[bus]\nsync_interval = '2m'\n");
     assert_contains!(project.run(1, &["apply --mesh guide"]), "restart");
     let revoke = "credential revoke person.ada --mesh guide";
     assert_contains!(project.run(1, &[revoke]), "member a needs a restart", "one at a time");

@@ -224,16 +224,24 @@ async fn full_tier_broker_without_statistics_runs_a_mesh_but_blocks_its_cutover(
         &format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'"),
     );
     project.ok(&[INSTALL]);
-    let up = project.up_without_host();
+    let _up = project.up_without_host();
     project.ok(&["status"]);
     assert_contains!(project.run(1, &["cutover plan"]), "disable_metrics_collector");
-    drop(up);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_status_names_the_user_that_has_used_up_the_connections() {
+    let mesh = OnRabbit::new("leaky").await;
+    let project = &mesh.project;
+    project.ok(&[INSTALL]);
 
     // Each process has two connections, so this leaves none for `mesh status`.
     Limit("max-connections", 4).apply(&mesh.host).await;
     let connect = async || mesh_sdk::connect_without_store(project.path(&mesh.mail_file())).await;
     let _leaked = [wait_until(connect).await, wait_until(connect).await];
-    assert_contains!(project.any_status(), r#"4 of them by "plain.mail""#);
+    // From RabbitMQ 4.3, the list of connections lags.
+    block_until(|| project.any_status().contains(r#"4 of them by "leaky.mail""#));
 }
 
 #[tokio::test(flavor = "multi_thread")]

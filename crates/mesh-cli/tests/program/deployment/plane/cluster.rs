@@ -163,7 +163,7 @@ fn full_tier_drained_bus_grows_to_a_cluster_and_replaces_a_member() {
 
     let tables = MEMBERS.map(|name| member(name, &mut ports));
     plane.list_members(&tables.concat());
-    assert_contains!(plane.project.fails(&[APPLY]), "not drained: 1 dead letters", "dlq replay");
+    assert_contains!(plane.project.fails(&[APPLY]), "not drained: 1 dead letters", "or drop");
     plane.project.ok(&["dlq drop --all"]);
 
     plane.stop("n2", Signal::TERM);
