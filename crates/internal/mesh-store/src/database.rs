@@ -66,7 +66,7 @@ pub(crate) fn open(path: &Path) -> Result<Connection, OpenError> {
     if is_new {
         create_schema(&db).map_err(open_error)?;
     }
-    if !db.column_exists(None, "events", "fingerprint").map_err(open_error)? {
+    if !has_fingerprints(&db).map_err(open_error)? {
         db.execute_batch(dedup::ADD_FINGERPRINT).map_err(open_error)?;
     }
     Ok(db)
@@ -97,6 +97,11 @@ fn create_file(path: &Path) -> std::io::Result<()> {
 
 fn is_empty(db: &Connection) -> rusqlite::Result<bool> {
     db.query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0))
+}
+
+/// The oldest supported rusqlite has no `column_exists`.
+fn has_fingerprints(db: &Connection) -> rusqlite::Result<bool> {
+    db.prepare("SELECT 1 FROM pragma_table_info('events') WHERE name = 'fingerprint'")?.exists([])
 }
 
 fn create_schema(db: &Connection) -> rusqlite::Result<()> {
