@@ -37,9 +37,11 @@ async fn full_tier_reloads_lose_no_request_event_or_connection() {
     let mut bus = SupervisedBus::started(base.clone()).await;
     let controller = bus.connect("controller").await;
     assert!(Genesis::new(&topology()).run(&controller, Mode::Create).await.is_converged());
-    let mut idle = Vec::new();
+    // A client answers the server's pings only while it reads, and the test can outlast them.
+    let mut idle = JoinSet::new();
     for name in &names {
-        idle.push(bus.login(name).await);
+        let mut client = bus.login(name).await.with_timeout(Duration::from_hours(1));
+        idle.spawn(async move { client.wait_for_close().await });
     }
 
     let shop = Broker::builder(bus.connect("shop.n1").await).build().unwrap();
