@@ -3,21 +3,21 @@
 //! Run it with `cargo run -p mesh-examples --example two_realms`.
 #![expect(clippy::print_stdout, reason = "examples print their results")]
 
-use mesh_core::guard::PrefixDeny;
 use mesh_core::json::RawJson;
 use mesh_core::name::RealmName;
-use mesh_federation::edge::EdgeConfig;
+use mesh_federation::edge::{DefaultAccess, EdgeConfig, PathPolicy};
 use mesh_federation::{Call, RealmClient, RealmOptions, ResolvedClient, WatchEvent};
 use mesh_transport_mem::{InMemoryExactBroker, InMemoryFilterBroker};
 
-/// Starts a realm with its own local bus. Other realms may not use paths that start with `billing`.
+/// Starts a realm with its own local bus. Only `home.example` may use it, and only its `stock`.
 async fn start_realm(
     name: &str,
     backbone: &InMemoryExactBroker,
 ) -> Result<RealmClient, Box<dyn std::error::Error>> {
     let local = InMemoryFilterBroker::default().connect_anonymous();
     let mut config = EdgeConfig::new(RealmName::new(format!("{name}.example"))?);
-    config.rules = config.rules.policy(PrefixDeny::new(["billing"]));
+    let policy = PathPolicy::new(DefaultAccess::Deny).allow(&"home.example".parse()?, ["stock"]);
+    config.rules = config.rules.policy(policy);
     let outbound = ResolvedClient::new(backbone.connect_anonymous());
     Ok(RealmClient::start(config, outbound, local, RealmOptions::default()).await?)
 }

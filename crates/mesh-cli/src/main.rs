@@ -9,6 +9,7 @@ mod gateway_config;
 mod log;
 mod remote;
 mod runtime;
+mod scaffold;
 mod select;
 mod service;
 mod shell;

@@ -79,7 +79,7 @@ const LEASE_COMMANDS: [&str; 3] = [
     "_federation.accepts.unsubscribe",
 ];
 
-pub(crate) fn is_lease_command(inbound: &Inbound<'_>) -> bool {
+pub(super) fn is_lease_command(inbound: &Inbound<'_>) -> bool {
     inbound.kind.expects_reply() && inbound.to_path.is_some_and(|it| LEASE_COMMANDS.contains(&it))
 }
 
@@ -117,7 +117,7 @@ pub struct EdgeRules {
     /// also has reserved replay capacity, and is exempt from the totals in
     /// [`EdgeLimits`](super::EdgeLimits).
     pub rate: RateLimits,
-    /// The access policy. Default: allow everything.
+    /// The access policy, such as a [`PathPolicy`](super::PathPolicy). Default: allow everything.
     ///
     /// It never sees replies or watched events, because this realm has asked for them.
     pub policy: Option<Arc<dyn Policy>>,

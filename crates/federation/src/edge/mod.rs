@@ -12,6 +12,7 @@ mod guards;
 mod incoming;
 mod losses;
 mod ordering;
+mod path_policy;
 mod pending;
 mod status;
 
@@ -26,10 +27,9 @@ pub use decisions::{DecisionRecord, DecisionStream, Lagged, MessageSummary};
 pub use engine::Edge;
 pub(crate) use engine::is_undelivered;
 pub use gateway::{EdgeGateway, EdgeReport, GatewayError};
-#[cfg(feature = "service")]
-pub(crate) use guards::is_lease_command;
 pub use guards::{AsyncGuard, EdgeRules, InternalPathGuard, RulesError};
 pub use incoming::IncomingMessage;
+pub use path_policy::{DefaultAccess, PathPolicy};
 pub use status::{EdgeCounters, EdgeStatus, Side, SubscriptionStatus};
 
 #[cfg(test)]

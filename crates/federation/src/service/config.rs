@@ -1,6 +1,6 @@
 //! The gateway configuration file: its model, its validation and the guard rules that it defines.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::ops::Range;
@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh_core::credential::redact_url;
-use mesh_core::guard::{
-    self, GuardConfig, HashSecret, Inbound, Mode, PolicyDecision, PrefixDeny, RateLimits, Stage,
-};
+use mesh_core::guard::{self, GuardConfig, HashSecret, Mode, RateLimits, Stage};
 use mesh_core::mx::Profile;
 use mesh_core::name::RealmName;
 use mesh_core::time::parse_duration;
@@ -22,9 +20,8 @@ use thiserror::Error;
 use toml::Spanned;
 
 use crate::discovery::Egress;
-use crate::edge::{AsyncGuard, EdgeRules, is_lease_command};
+use crate::edge::{AsyncGuard, DefaultAccess, EdgeRules, PathPolicy};
 use crate::router::Routes;
-use crate::session::facade::is_session_command;
 
 mod bus;
 #[cfg(test)]
@@ -165,18 +162,10 @@ struct Policy {
     max_skew: Option<Duration>,
     /// Path prefixes that no other realm may reach.
     deny: Vec<Spanned<String>>,
-    /// Whether realms without an `allow` list are allowed or denied.
-    default_access: DefaultAccess,
+    /// Whether realms without an `allow` list are allowed or denied. A valid file has it.
+    default_access: Option<DefaultAccess>,
     /// Whether `default_access = "allow"` includes the session commands.
     open_sessions: bool,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum DefaultAccess {
-    #[default]
-    Allow,
-    Deny,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -334,7 +323,8 @@ impl GatewayConfig {
     /// ```
     /// use mesh_federation::service::GatewayConfig;
     ///
-    /// let text = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'";
+    /// let text = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'
+    ///             policy.default_access = 'deny'";
     /// let config = GatewayConfig::parse(text, "/etc/mesh").unwrap();
     /// assert_eq!(config.realm().as_str(), "acme.com");
     /// ```
@@ -437,6 +427,15 @@ impl ConfigFile {
                 span: 0..0,
                 message: "`also_listen` is the same as `backbone`".into(),
                 hint: "to send on the other broker, swap the values of the two keys",
+            });
+        }
+        if self.policy.default_access.is_none() {
+            errors.push(ConfigError {
+                code: "no-default-access",
+                span: 0..0,
+                message: "the file does not say what a realm without an `allow` list may reach".into(),
+                hint: "add `default_access = \"deny\"` under `[policy]`; \"allow\" opens the gateway \
+                       to every realm on the backbone",
             });
         }
         let allowed = self.peers.values().filter_map(|peer| peer.allow.as_ref()).flatten();
@@ -558,11 +557,22 @@ impl ConfigFile {
             leeway: self.policy.leeway.unwrap_or_default(),
             max_skew: self.policy.max_skew.unwrap_or(guard::ExpiryGuard::DEFAULT_MAX_SKEW),
             rate: self.rate_limits(),
-            policy: Some(Arc::new(PathPolicy::new(self))),
+            policy: Some(Arc::new(self.path_policy())),
             async_guards: Vec::from_iter(security.map(|guard| (security_mode, Arc::clone(guard)))),
             shadow: self.shadow.iter().filter_map(standard_stage).collect(),
             ..EdgeRules::default()
         }
+    }
+
+    fn path_policy(&self) -> PathPolicy {
+        let texts =
+            |list: &[Spanned<String>]| Vec::from_iter(list.iter().map(|it| it.get_ref().clone()));
+        let policy = PathPolicy::new(self.policy.default_access.unwrap_or(DefaultAccess::Deny))
+            .deny(texts(&self.policy.deny))
+            .with_open_sessions(self.policy.open_sessions);
+        let lists =
+            self.peers.iter().filter_map(|(realm, peer)| Some((realm, peer.allow.as_ref()?)));
+        lists.fold(policy, |policy, (realm, list)| policy.allow(realm, texts(list)))
     }
 
     fn rate_limits(&self) -> RateLimits {
@@ -603,60 +613,5 @@ impl ConfigFile {
             ("peers", peers(self) != peers(new)),
         ];
         keys.into_iter().filter_map(|(key, changed)| changed.then_some(key)).collect()
-    }
-}
-
-/// The global deny list and the allow lists of peers.
-#[derive(Debug)]
-struct PathPolicy {
-    denied: PrefixDeny,
-    allowed: HashMap<String, AllowList>,
-    default_access: DefaultAccess,
-    open_sessions: bool,
-}
-
-#[derive(Debug)]
-struct AllowList {
-    /// Serves as a prefix matcher here: a match means that the path is allowed.
-    paths: PrefixDeny,
-    is_empty: bool,
-}
-
-impl PathPolicy {
-    fn new(file: &ConfigFile) -> Self {
-        let matcher = |prefixes: &[Spanned<String>]| {
-            PrefixDeny::new(prefixes.iter().map(|prefix| prefix.get_ref().clone()))
-        };
-        let allowed = file.peers.iter().filter_map(|(realm, peer)| {
-            let prefixes = peer.allow.as_ref()?;
-            let list = AllowList { paths: matcher(prefixes), is_empty: prefixes.is_empty() };
-            Some((realm.as_str().to_owned(), list))
-        });
-        Self {
-            denied: matcher(&file.policy.deny),
-            allowed: allowed.collect(),
-            default_access: file.policy.default_access,
-            open_sessions: file.policy.open_sessions,
-        }
-    }
-}
-
-impl guard::Policy for PathPolicy {
-    fn decide(&self, inbound: &Inbound<'_>) -> PolicyDecision {
-        if let denied @ PolicyDecision::Deny(_) = self.denied.decide(inbound) {
-            return denied;
-        }
-        let allowed = match inbound.from_realm.and_then(|realm| self.allowed.get(realm)) {
-            // The lease facade asks this policy again, about the event that is to be watched.
-            Some(list) if is_lease_command(inbound) => !list.is_empty,
-            Some(list) => matches!(list.paths.decide(inbound), PolicyDecision::Deny(_)),
-            None if !self.open_sessions && inbound.to_path.is_some_and(is_session_command) => false,
-            None => self.default_access == DefaultAccess::Allow,
-        };
-        if allowed {
-            PolicyDecision::Allow
-        } else {
-            PolicyDecision::Deny("this path is not open to this realm".into())
-        }
     }
 }

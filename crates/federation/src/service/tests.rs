@@ -22,7 +22,7 @@ async fn serve_on(
     local: Connection,
 ) -> GatewayService {
     let text = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n[router]
-        [peers.shop]\nallow = ['stock']";
+        [policy]\ndefault_access = 'allow'\n[peers.shop]\nallow = ['stock']";
     let config = GatewayConfig::parse(text, "").unwrap();
     let clock = Arc::clone(local.clock());
     GatewayService::start(&config, backbone, also_listen, local, None, clock).await.unwrap()

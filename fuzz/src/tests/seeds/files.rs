@@ -26,7 +26,8 @@ pub(super) fn files() -> Seeds {
 
     // The example has every key. Each of its sections is also a seed.
     let example = include_str!("../../../../crates/mesh-cli/example/gateway.toml");
-    let minimal = "realm = 'acme.example'\nbackbone = 'memory'\nlocal = 'memory'\n";
+    let minimal = "realm = 'acme.example'\nbackbone = 'memory'\nlocal = 'memory'
+        policy.default_access = 'deny'\n";
     seeds.extend([tagged(1, example), tagged(1, format!("{minimal}state.nats.credential = 'a'"))]);
     for (key, value) in example.parse::<toml::Table>()? {
         let mut file: toml::Table = minimal.parse()?;

@@ -1,3 +1,4 @@
+use mesh_core::guard::{Inbound, PolicyDecision};
 use serde_json::Value;
 
 use super::*;
@@ -5,13 +6,20 @@ use super::*;
 const MINIMAL: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n";
 const SCHEMA: &str = include_str!("../../../../../docs/schema/gateway.schema.json");
 
+/// Parses the minimal file with more settings. It is open, unless those have a `default_access`.
 fn parse(extra: &str) -> Result<GatewayConfig, Vec<ConfigError>> {
-    GatewayConfig::parse(&format!("{MINIMAL}{extra}"), "")
+    GatewayConfig::parse(&format!("{}{extra}", start(extra)), "")
+}
+
+fn start(extra: &str) -> String {
+    let has_policy = ["default_access", "policy = "].iter().any(|key| extra.contains(key));
+    format!("{MINIMAL}{}", if has_policy { "" } else { "policy.default_access = 'allow'\n" })
 }
 
 /// Returns the code and the marked text of each error.
 fn errors(extra: &str) -> Vec<(&'static str, &str)> {
-    let marked = |span: Range<usize>| &extra[span.start - MINIMAL.len()..span.end - MINIMAL.len()];
+    let offset = start(extra).len();
+    let marked = |span: Range<usize>| &extra[span.start - offset..span.end - offset];
     parse(extra).unwrap_err().into_iter().map(|error| (error.code, marked(error.span))).collect()
 }
 
@@ -21,6 +29,21 @@ fn minimal_file_uses_defaults() {
     assert_eq!((config.backbone(), config.state()), (&Bus::Memory, &State::Memory));
     assert_eq!(config.close_timeout(), DEFAULT_CLOSE_TIMEOUT);
     assert!(config.file.security.is_none() && !config.file.fetches_discovery());
+}
+
+#[test]
+fn file_must_state_the_default_access() {
+    let text = format!("{MINIMAL}peers.acme.allow = ['stock']");
+    let errors = GatewayConfig::parse(&text, "").unwrap_err();
+    assert_eq!(Vec::from_iter(errors.iter().map(|error| error.code)), ["no-default-access"]);
+    let line = errors[0].hint.split('`').nth(1).unwrap();
+    let config = GatewayConfig::parse(&format!("{text}\n[policy]\n{line}"), "").unwrap();
+    let policy = config.file.rules(None).message_policy().unwrap();
+    for (realm, allowed) in [("acme", true), ("stranger", false)] {
+        let mut inbound = Inbound::new(mesh_core::mx::MsgType::Cmd);
+        (inbound.from_realm, inbound.to_path) = (Some(realm), Some("stock.accepts.count"));
+        assert_eq!(policy.decide(&inbound) == PolicyDecision::Allow, allowed, "{realm}");
+    }
 }
 
 #[test]
@@ -54,7 +77,7 @@ fn errors_point_at_the_invalid_value() {
         ("[security]\nrequired = 'some'", "invalid", "'some'"),
         ("[peers.'a b']", "invalid", "'a b'"),
         ("mailboxes = ['mx']", "mailboxes", "['mx']"),
-        ("[policy]\ndeny = ['a', 'b c']", "bad-path", "'b c'"),
+        ("policy.deny = ['a', 'b c']", "bad-path", "'b c'"),
         ("[router]\nparent = 'acme.com'", "bad-route", "'acme.com'"),
         ("[router]\nchildren = ['acme.com.x', 'acme']", "bad-route", "'acme'"),
         ("[security]\nkey = 'k.pem'\nrequired = 'none'", "missing-key", "'k.pem'"),

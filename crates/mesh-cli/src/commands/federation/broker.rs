@@ -175,7 +175,7 @@ mod tests {
             ("creds_file", Auth::CredsFile(path.clone())),
         ] {
             let text = format!(
-                "realm = 'a'\ngateway = 'g1'\nbackbone = 'memory'
+                "realm = 'a'\ngateway = 'g1'\nbackbone = 'memory'\npolicy.default_access = 'deny'
                  [local]\nurl = ['nats://a', 'nats://b']\n{setting} = 'login'"
             );
             let config = GatewayConfig::parse(&text, dir.path()).unwrap();

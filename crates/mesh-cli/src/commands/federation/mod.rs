@@ -2,6 +2,7 @@
 
 mod admin;
 mod broker;
+mod init;
 mod serve;
 
 use std::fmt;
@@ -30,6 +31,7 @@ pub(crate) struct Federation {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Init(init::Init),
     Serve(serve::Serve),
     #[command(flatten)]
     Admin(admin::Command),
@@ -59,6 +61,7 @@ enum KeyAlgorithm {
 
 pub(crate) fn run(args: &Federation, shell: &mut Shell) -> Result<Exit, Failure> {
     match &args.command {
+        Command::Init(args) => init::run(args, shell),
         Command::Serve(args) => serve::run(args, shell),
         Command::Admin(command) => admin::run(command, shell),
         Command::Keygen(args) => keygen(args, shell),

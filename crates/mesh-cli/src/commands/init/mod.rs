@@ -1,8 +1,6 @@
 //! `mesh init`.
 
 use std::fmt;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -12,7 +10,8 @@ use mesh_deploy::MESH_FILE;
 use serde::Serialize;
 
 use crate::args::open_project;
-use crate::shell::style::{GOOD, HINT, STRONG};
+use crate::scaffold;
+use crate::shell::style::{HINT, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 
 const MESH_TEMPLATE: &str = include_str!("mesh.toml");
@@ -25,7 +24,7 @@ const MANIFESTS: [(&str, &str); 2] = [
     ("modules/shop.toml", include_str!("modules/shop.toml")),
     ("modules/stock.toml", include_str!("modules/stock.toml")),
 ];
-const GITIGNORE: (&str, &str) = (".gitignore", "# Credentials, keys and stored events.\n.mesh/\n");
+const IGNORED: &str = "# Credentials, keys and stored events.\n.mesh/\n";
 
 /// Create a small mesh with two modules.
 ///
@@ -84,23 +83,8 @@ pub(crate) fn run(args: &Init, shell: &mut Shell) -> Result<Exit, Failure> {
     let mesh_file = args.mesh_file()?;
     let mut files = vec![(MESH_FILE, mesh_file.as_str())];
     files.extend(MANIFESTS);
-    let exists = |name: &str| dir.join(name).symlink_metadata().is_ok();
-    if let Some((name, _)) = files.iter().find(|(name, _)| exists(name)) {
-        let hint = "pass another directory; if this one holds a mesh, start it with `mesh up`";
-        return Err(Failure::new("already exists", hint).with_location(dir.join(name).display()));
-    }
-    if !exists(GITIGNORE.0) {
-        files.push(GITIGNORE);
-    }
-    let mut created = Vec::new();
-    for (name, text) in files {
-        let path = dir.join(name);
-        create(&path, text).map_err(|error| {
-            Failure::new(format!("cannot write: {error}"), "check that the directory is writable")
-                .with_location(path.display())
-        })?;
-        created.push(path);
-    }
+    let hint = "pass another directory; if this one holds a mesh, start it with `mesh up`";
+    let created = scaffold::create(&dir, &files, IGNORED, hint)?;
     // The administrator's login goes into the state directory, which hides itself from Git.
     let mut login_file = None;
     if args.amqp.is_some() {
@@ -109,11 +93,6 @@ pub(crate) fn run(args: &Init, shell: &mut Shell) -> Result<Exit, Failure> {
         login_file = Some(project.management_file());
     }
     shell.print(&Output { dir: args.dir.as_deref(), login_file, created }).map(|()| Exit::Success)
-}
-
-fn create(path: &Path, text: &str) -> io::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    File::create_new(path)?.write_all(text.as_bytes())
 }
 
 #[derive(Debug, Serialize)]
@@ -131,9 +110,7 @@ impl CommandOutput for Output<'_> {
 
 impl fmt::Display for Output<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for path in &self.created {
-            writeln!(f, "{GOOD}created{GOOD:#} {}", Printable(&path.to_string_lossy()))?;
-        }
+        scaffold::write_created(f, &self.created)?;
         write!(f, "{HINT}next{HINT:#}: ")?;
         if let Some(file) = &self.login_file {
             let example = r#"{"url": "https://USER:PASSWORD@HOST:15671", "fingerprint": "…"}"#;

@@ -8,6 +8,7 @@ mod bus;
 mod client;
 mod cluster;
 mod credential;
+mod federation;
 mod first_mesh;
 mod formats;
 mod from_url;

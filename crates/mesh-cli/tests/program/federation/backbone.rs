@@ -92,6 +92,7 @@ fn serve(dir: &TestDir, realm: &str, name: &str, (backbone, second): Backbones) 
     let file = format!(
         "realm = '{realm}'
          profile = '{profile}'
+         policy.default_access = 'allow'
          backbone.credential = '{backbone}/gateway.{name}.json'
          {}
          local.credential = 'credentials/gateway-local.{name}.json'

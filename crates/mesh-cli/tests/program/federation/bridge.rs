@@ -24,7 +24,6 @@ use super::fixture::Process;
 use super::guide::{section, shell_blocks};
 use crate::{TestDir, program, text};
 
-const REALMS: &str = include_str!("../../../../../docs/guides/federation-module.toml");
 const COUNT: &str = "federation call matrix://shop.example/stock.accepts.count";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -160,7 +159,8 @@ impl Setup {
         let assignment = guide.split('`').find(|code| code.starts_with("{ module")).unwrap();
         edit_mesh_file("assignments = [", &format!("assignments = [{assignment},"));
         dir.write("modules/shop.toml", shop.manifest_toml().unwrap());
-        dir.write("federation-module.toml", REALMS);
+        let realms = guide.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
+        dir.write("realms.toml", realms);
         let script: String = shell_blocks(guide).collect();
         let output = run(&dir, script.split_once("mesh federation serve").unwrap().0);
         assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));

@@ -174,8 +174,11 @@ impl Realms {
     pub(super) fn configure(&self, Realm { name, directory, .. }: Realm, extra: &str) {
         let buses =
             "backbone = { credential = 'backbone.json' }\nlocal = { credential = 'local.json' }";
+        let open = "policy.default_access = 'allow'";
+        let access = if extra.contains("default_access") { "" } else { open };
         // The rename keeps a running gateway from reading a partial file.
-        let draft = self.0.write("draft", format!("realm = '{name}'\n{buses}\n{extra}\n"));
+        let draft =
+            self.0.write("draft", format!("realm = '{name}'\n{buses}\n{access}\n{extra}\n"));
         std::fs::create_dir_all(self.0.0.join(directory)).unwrap();
         std::fs::rename(draft, self.0.0.join(directory).join("gateway.toml")).unwrap();
     }

@@ -1,6 +1,5 @@
-//! Follows the setups in docs/guides/federation.md.
+//! Follows the first trial in docs/guides/federation.md.
 
-use std::fs;
 use std::process::Command;
 
 use mesh_core::json::RawJson;
@@ -16,7 +15,6 @@ use super::fixture::Process;
 use crate::{TestDir, composed_server, text};
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/federation.md");
-const MESH: &str = include_str!("../../../../../docs/guides/federation-mesh.toml");
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
@@ -46,20 +44,6 @@ async fn first_trial(name: &str, url: &str, settings: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires a broker"]
-async fn secured_setup_works() {
-    let dir = TestDir::new("federation-composed");
-    let (mesh, _) = MESH.split_once("[bus]\n").unwrap();
-    let (server, bus) = composed_server::launch(&dir, mesh).await;
-    let recomposed = composed_server::compose(&dir.0, &bus, mesh);
-    assert_eq!(recomposed, fs::read_to_string(server.config_file()).unwrap());
-    let stock = mesh_sdk::connect(dir.0.join("credentials/stock-local.n1.json")).await.unwrap();
-    follow(&dir, section("A secured setup"), stock).await;
-    assert_eq!(server.jsz().await.unwrap()["streams"], 3);
-    assert!(!server.log().contains("Permissions Violation"), "{}", server.log());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "requires a broker"]
 async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
     let dir = TestDir::new("federation-routers");
     let gone = "emits = ['stock.emits.gone']\nsubscribes = ['stock.emits.gone']";
@@ -75,7 +59,8 @@ async fn composed_routers_carry_an_event_between_realms_that_are_not_peers() {
         );
         let file = format!(
             "realm = '{name}.example'\nbackbone.credential = 'credentials/gateway.{name}.json'
-             local.credential = 'credentials/gateway-local.{name}.json'\n[router]\n{router}"
+             local.credential = 'credentials/gateway-local.{name}.json'
+             policy.default_access = 'allow'\n[router]\n{router}"
         );
         dir.write(name, file);
     }
@@ -113,7 +98,6 @@ async fn follow(dir: &TestDir, section: &str, stock: Connection) {
         .flat_map(str::lines)
         .map(|line| line.split(" #").next().unwrap().trim())
         .partition(|line| line.starts_with("mesh ") || line.starts_with("nats-server"));
-    let credential = setup.iter().find_map(|line| line.strip_prefix("export MESH_CREDENTIAL="));
     let setup = setup.join("\n");
     let run = Command::new("sh").args(["-ec", &setup]).current_dir(&dir.0).output().unwrap();
     assert!(run.status.success(), "{setup}\n{}", text(&run.stderr));
@@ -124,15 +108,14 @@ async fn follow(dir: &TestDir, section: &str, stock: Connection) {
     let mut gateways = Vec::new();
     let mut watch = None;
     for command in programs.iter().filter_map(|line| line.strip_prefix("mesh federation ")) {
-        if let Some(file) = command.strip_prefix("serve ").filter(|file| !file.starts_with('-')) {
+        if let Some(file) = command.strip_prefix("serve ") {
             gateways.push(Process::serve(dir, file));
         } else if command.starts_with("watch") {
-            let option = credential.map_or(String::new(), |path| format!("--credential {path}"));
-            let process = Process::start(dir, &format!("federation {command} {option}"));
+            let process = Process::start(dir, &format!("federation {command}"));
             watch.insert(process).wait_for("watching");
         } else {
             let mut program = crate::program();
-            program.current_dir(&dir.0).envs(credential.map(|path| ("MESH_CREDENTIAL", path)));
+            program.current_dir(&dir.0);
             program.arg("federation").args(command.split(' ').map(|word| word.trim_matches('\'')));
             let run = program.output().unwrap();
             assert!(run.status.success(), "{command}: {}", text(&run.stderr));

@@ -167,7 +167,7 @@ async fn reload_applies_the_policy_to_calls_and_leases() {
     let watch_refusal = || realms.admin(ACME, &format!("watch {GONE}")).1["refused"]["code"].take();
     assert_eq!(call(&realms, "").0, 0);
 
-    let deny = "[policy]\ndeny = ['stock']";
+    let deny = "policy.deny = ['stock']";
     realms.configure(SHOP, deny);
     let reloaded = shop.wait_for("reloaded");
     assert_eq!((&reloaded["restart"], &reloaded["leases_ended"]), (&json!([]), &json!(1)));
@@ -178,7 +178,7 @@ async fn reload_applies_the_policy_to_calls_and_leases() {
     // SIGHUP reloads an unchanged file too.
     assert_eq!(shop.signal(Signal::HUP).wait_for("reloaded")["leases_ended"], 0);
 
-    realms.configure(SHOP, "[policy]\ndeny = [");
+    realms.configure(SHOP, "policy.deny = [");
     shop.wait_for("unchanged");
     assert_eq!(call(&realms, "").0, 1);
 

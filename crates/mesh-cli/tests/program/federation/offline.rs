@@ -10,7 +10,8 @@ use super::fixture::Process;
 use crate::TestDir;
 use crate::snapshots::transcript;
 
-const MINIMAL: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n";
+const MINIMAL: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'
+policy.default_access = 'allow'\n";
 
 #[test]
 fn configuration_errors() {
@@ -18,8 +19,10 @@ fn configuration_errors() {
     dir.write("example.toml", include_str!("../../../example/gateway.toml"));
     dir.write("memory.toml", MINIMAL);
     dir.write("state.toml", format!("{MINIMAL}state.file = 'missing/state.db'"));
-    dir.write("bad.toml", format!("{MINIMAL}[policy]\ndeny = ['a b']\n"));
+    dir.write("bad.toml", format!("{MINIMAL}policy.deny = ['a b']\n"));
+    dir.write("open.toml", MINIMAL.replace("policy.default_access = 'allow'", ""));
     let commands = [
+        "federation serve open.toml --check",
         "federation serve example.toml --check",
         "federation serve memory.toml --check",
         "federation serve state.toml",
@@ -56,7 +59,7 @@ fn explain_uses_the_configured_policy() {
     let dir = TestDir::new("federation-explain");
     dir.write(
         "gateway.toml",
-        format!("{MINIMAL}[policy]\ndeny = ['admin']\n[peers.shop]\nallow = ['stock']"),
+        format!("{MINIMAL}policy.deny = ['admin']\n[peers.shop]\nallow = ['stock']"),
     );
     for (path, from, guard) in [
         ("stock.accepts.count", "shop", None),

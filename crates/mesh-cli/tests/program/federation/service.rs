@@ -66,7 +66,7 @@ async fn readiness_follows_a_state_store_on_an_ordinary_server() {
     let port = Port::reserve().unwrap();
     dir.write("ca.pem", certificate.cert_pem());
     let file = format!(
-        "realm = 'a'\nbackbone = 'memory'\nlocal = 'memory'
+        "realm = 'a'\nbackbone = 'memory'\nlocal = 'memory'\npolicy.default_access = 'deny'
          [state.nats]\nurl = '{}'\nroots = 'ca.pem'\ntls_first = true\ntoken_file = 'token'",
         server.url()
     );

@@ -8,7 +8,7 @@ use mesh_manifest::Diagnostic;
 use super::*;
 use crate::compose::{Account, GrantSource, ServerOverrides, User};
 
-const FILE: &str = include_str!("../../../../../../docs/guides/federation-mesh.toml");
+const FILE: &str = include_str!("../../../../../mesh-cli/src/commands/federation/init/mesh.toml");
 
 fn allow_lists(user: &User) -> [BTreeSet<String>; 2] {
     let permissions = user.permissions();

@@ -114,9 +114,9 @@ fn install_programs(project: &Project) {
     let module = format!("{this:?} --ignored --nocapture --exact {test}::guide_works_as_written");
     let [listen, monitor] = project.ports.each_ref().map(Port::address);
     let ports = format!("s/127.0.0.1:4222/{listen}/; s/127.0.0.1:8222/{monitor}/");
-    let init = format!("{mesh:?} init && sed -i.old '{ports}' mesh.toml");
+    let init = format!("{mesh:?} $* && sed -i.old '{ports}' mesh.toml");
     for (name, body) in [
-        ("mesh", format!("if [ $1 = init ]; then {init}; else exec {mesh:?} \"$@\"; fi")),
+        ("mesh", format!("case $* in *init) {init};; *) exec {mesh:?} \"$@\";; esac")),
         ("cargo", "mkdir -p target/debug && cp ../bin/stock ../bin/shop target/debug".to_owned()),
         ("stock", format!("{MODULE_VARIABLE}=stock exec {module}")),
         ("shop", format!("{MODULE_VARIABLE}=shop exec {module}")),
