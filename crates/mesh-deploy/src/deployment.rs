@@ -10,9 +10,10 @@ use mesh_manifest::{Bus, Isolation};
 
 use crate::broker::Brokers;
 use crate::broker::context::Account;
+use crate::broker::own::server::OwnServer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::files::MeshFiles;
-use crate::project::{BrokerKind, Project, never_applied};
+use crate::project::{BrokerKind, Project};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Deployment {
@@ -51,7 +52,7 @@ impl Project {
     /// Returns the deployment of the applied files. Every operation that changes a broker uses
     /// this, so that only `apply` makes an edit live.
     pub(crate) fn applied_deployment(&self) -> Result<Deployment> {
-        Deployment::new(self, self.applied()?.ok_or_else(never_applied)?)
+        Deployment::new(self, self.applied()?.ok_or_else(|| self.not_applied())?)
     }
 }
 
@@ -65,6 +66,11 @@ impl Deployment {
         if self.project.differs_from(&self.files) {
             self.project.note("ignoring the changes to the mesh files until `mesh apply` has run");
         }
+    }
+
+    /// Returns whether the operator runs the server from `mesh bus export`.
+    pub(crate) fn is_exported(&self) -> bool {
+        self.brokers.own_server().is_some_and(OwnServer::is_exported)
     }
 
     pub(crate) fn bus(&self) -> &Bus {

@@ -20,10 +20,9 @@ mod status;
 
 pub use access::accounts::IssuedFile;
 pub use access::certificate::{CertificateReport, CertificateStep};
-pub use access::credentials::{
-    CredentialInfo, CredentialList, CredentialReport, SkippedUser, UserChange, Users,
-};
+pub use access::credentials::{CredentialReport, SkippedUser, UserChange, Users};
 pub use access::keys::Key;
+pub use access::list::{CredentialInfo, CredentialList};
 pub use access::nodes::{Admission, IfEnrolled};
 pub use apply::plan::Plan;
 pub use apply::{Applied, Outcome};

@@ -231,6 +231,8 @@ pub struct Report {
     pub node: NodeName,
     /// The version of the host's `mesh`.
     pub version: Option<String>,
+    /// The operating system's user that runs the host and its modules.
+    pub user: Option<MachineUser>,
     /// Increases with each report, also across restarts.
     pub counter: u64,
     /// The revision of the declaration that `modules` reflects.
@@ -249,6 +251,30 @@ pub struct Report {
 
 impl Signed for Report {
     const KIND: &'static str = "report";
+}
+
+/// A user of the operating system.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MachineUser {
+    /// The machine's host name.
+    pub machine: String,
+    /// The effective user ID.
+    pub uid: u32,
+}
+
+impl MachineUser {
+    /// Returns the user of this process.
+    #[must_use]
+    pub fn current() -> Self {
+        let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Self { machine, uid: rustix::process::geteuid().as_raw() }
+    }
+
+    /// Returns whether this user can read the private files of `owner`.
+    #[must_use]
+    pub fn can_read(&self, owner: &Self) -> bool {
+        self.machine == owner.machine && [0, owner.uid].contains(&self.uid)
+    }
 }
 
 /// A host's response to a declaration.

@@ -54,12 +54,7 @@ impl Method {
                 let hash = hash.map_err(|_| CryptoError::InvalidCost(cost))?;
                 StoredVerifier::Bcrypt(hash.to_string())
             }
-            Self::Rabbit => {
-                let salt: [u8; 4] = random()?;
-                let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
-                let hash = PasswordHash::from_parts(salt, hash.into());
-                StoredVerifier::Rabbit(hash.as_str().to_owned())
-            }
+            Self::Rabbit => rabbit_hash(random()?, password),
         })
     }
 
@@ -189,6 +184,11 @@ impl Minted {
             Secret::new(encrypt(&document, recipients)?)
         })
     }
+}
+
+pub(super) fn rabbit_hash(salt: [u8; PasswordHash::SALT_LEN], password: &str) -> StoredVerifier {
+    let hash = Sha256::new().chain_update(salt).chain_update(password).finalize();
+    StoredVerifier::Rabbit(PasswordHash::from_parts(salt, hash.into()).as_str().to_owned())
 }
 
 /// Generates a secret and its verifier.

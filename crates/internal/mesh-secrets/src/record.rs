@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use mesh_core::credential::Fingerprint;
 use mesh_core::name::{NodeName, UserName};
 use mesh_core::time::Timestamp;
@@ -10,6 +12,7 @@ use mesh_policy::compose::rabbit::PasswordHash;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::Recipient;
+use super::mint::rabbit_hash;
 
 pub(super) const MAX_RECORD_BYTES: usize = 64 * 1024;
 const FORMAT: u32 = 1;
@@ -43,6 +46,19 @@ impl StoredVerifier {
         match self {
             Self::Bcrypt(text) | Self::Rabbit(text) => text,
             Self::None => "",
+        }
+    }
+
+    /// Returns whether this is a hash of `password`.
+    #[must_use]
+    pub fn accepts(&self, password: &str) -> bool {
+        match self {
+            Self::Bcrypt(hash) => bcrypt::verify(password, hash).unwrap_or(false),
+            Self::Rabbit(hash) => {
+                let bytes = BASE64_STANDARD.decode(hash).unwrap_or_default();
+                bytes.first_chunk().is_some_and(|salt| rabbit_hash(*salt, password) == *self)
+            }
+            Self::None => false,
         }
     }
 
@@ -166,6 +182,24 @@ impl Record {
             revoked_with: None,
             in_realm: None,
         }
+    }
+
+    /// Returns whether this record is later than `other`, which another copy of the store has for the
+    /// same user. The newer secret wins. A record does not say when its state has changed, so for the
+    /// same secret, the state that gives less access wins.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        let order = |record: &Self| {
+            let rank = match record.state {
+                State::Minted => 0,
+                State::Live => 1,
+                State::Deactivated => 2,
+                State::Revoked if record.revoked_with.is_some() => 3,
+                State::Revoked => 4,
+            };
+            (record.created, rank)
+        };
+        order(self) > order(other)
     }
 
     /// Returns a copy in `state`, without a pending rotation.

@@ -321,9 +321,43 @@ impl SecretStore {
     pub fn force_revoke(&mut self, user: &UserName, now: Timestamp) -> Result<(), StoreError> {
         let in_realm = self.records.get(user).and_then(|record| record.in_realm);
         let record = Record { in_realm, ..Record::new(StoredVerifier::None, now) };
-        self.put(user, record.with_state(State::Revoked))?;
-        self.corrupt.retain(|file| file.user.as_ref() != Some(user));
-        Ok(())
+        self.put(user, record.with_state(State::Revoked))
+    }
+
+    /// Like [`force_revoke`](Self::force_revoke), as part of revoking a whole node. A user who was
+    /// [revoked by name](Self::is_revoked_by_name) remains so.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub fn force_revoke_with(
+        &mut self,
+        user: &UserName,
+        node: &NodeName,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        let revoked_with = (!self.is_revoked_by_name(user)).then(|| node.clone());
+        let in_realm = self.records.get(user).and_then(|record| record.in_realm);
+        let record = Record::new(StoredVerifier::None, now).with_state(State::Revoked);
+        self.put(user, Record { revoked_with, in_realm, ..record })
+    }
+
+    /// Returns whether a user was revoked individually, and not only as part of its node.
+    #[must_use]
+    pub fn is_revoked_by_name(&self, user: &UserName) -> bool {
+        let record = self.records.get(user);
+        record.is_some_and(|it| it.state == State::Revoked && it.revoked_with.is_none())
+    }
+
+    /// Takes a record from another copy of the store if it [supersedes](Record::supersedes) this
+    /// one's, and returns whether it did. A pending rotation is left behind.
+    ///
+    /// # Errors
+    /// Fails if the record cannot be written.
+    pub fn adopt(&mut self, user: &UserName, record: &Record) -> Result<bool, StoreError> {
+        if self.records.get(user).is_some_and(|own| !record.supersedes(own)) {
+            return Ok(false);
+        }
+        self.put(user, Record { next: None, document: None, ..record.clone() }).map(|()| true)
     }
 
     /// Deletes a user's record and returns whether there was a valid one. A user that the mesh file
@@ -492,6 +526,7 @@ impl SecretStore {
     pub(super) fn put(&mut self, user: &UserName, record: Record) -> Result<(), StoreError> {
         self.write(&format!("{user}.json"), record.to_json(user))?;
         self.records.insert(user.clone(), record);
+        self.corrupt.retain(|file| file.user.as_ref() != Some(user));
         Ok(())
     }
 

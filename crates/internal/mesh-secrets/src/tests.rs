@@ -552,3 +552,31 @@ fn low_order_recipient_is_rejected() {
         assert_eq!(encrypted, Err(CryptoError::InvalidRecipient));
     }
 }
+
+#[test]
+fn later_secret_wins_and_for_the_same_secret_less_access_does() {
+    let dir = TempDir::new().unwrap();
+    let mut store = SecretStore::create(dir.path().join("store"), "test").unwrap();
+    let (mail, n1) = (user("mail.n1"), node("n1"));
+    let mut history = Vec::new();
+    let mut keep = |store: &SecretStore| history.push(store.record("mail.n1").unwrap().clone());
+    for (method, time) in
+        [(BCRYPT, NOW), (Method::Rabbit, NOW.saturating_add(Duration::from_secs(1)))]
+    {
+        store.remove(&mail).unwrap();
+        let minted = store.mint(&mail, method, time).unwrap();
+        let verifier = store.active("mail.n1").unwrap();
+        assert!(verifier.accepts(minted.login().password().expose()) && !verifier.accepts("other"));
+        store.mark_delivered(&mail, &[]).unwrap();
+        keep(&store);
+        for node in [Some(&n1), None] {
+            store.revoke(&mail, node).unwrap();
+            keep(&store);
+        }
+    }
+    for (i, first) in history.iter().enumerate() {
+        for (j, second) in history.iter().enumerate() {
+            assert_eq!(first.supersedes(second), i > j, "{i} {j}");
+        }
+    }
+}

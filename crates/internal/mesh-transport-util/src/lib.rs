@@ -18,6 +18,8 @@ mod suspension;
 mod tests;
 #[cfg(feature = "tls")]
 pub mod tls;
+#[cfg(unix)]
+mod watchdog;
 
 pub use clock::SystemClock;
 pub use credential::{credential_error, insecure_file_mode, read_credential_file};
@@ -34,3 +36,5 @@ pub use slot::{
     CloseStage, ConnectionSlot, Session, closed_error, deadline, runtime_shutdown_error,
 };
 pub use supervise::supervise;
+#[cfg(unix)]
+pub use watchdog::watchdog;

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use clap::Args;
 use mesh_admin::genesis;
 use mesh_core::text::Printable;
-use mesh_deploy::{Applied, Approval, Change, Outcome, Plan};
+use mesh_deploy::{Activation, Applied, Approval, Change, Outcome, Plan};
 use serde::Serialize;
 
 use crate::args::{MeshArgs, TimeoutArgs};
@@ -134,7 +134,7 @@ fn print_plan(plan: &Plan, approvals: &[Approval], shell: &mut Shell) -> Result<
 fn confirm(approval: &Approval) -> bool {
     let question = match approval {
         Approval::TakeOver => "Give these existing users the permissions of the mesh files?",
-        Approval::Recreate => "Create these users again, with their old passwords?",
+        Approval::Recreate => "Create these users again, with their recorded passwords?",
         _ => "Widen these permissions?",
     };
     let mut answer = String::new();
@@ -231,6 +231,9 @@ impl Output<'_> {
             }
             Outcome::Live => {
                 (GOOD, "applied", "existing queues keep their arguments; --json lists them")
+            }
+            Outcome::Saved if applied.activation == Activation::NeedsExport => {
+                (WARNING, "saved", Activation::EXPORT_HINT)
             }
             Outcome::Saved => {
                 let detail = "no server has confirmed the changes; start the bus with `mesh up`";

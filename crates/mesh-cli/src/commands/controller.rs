@@ -13,6 +13,7 @@ use crate::service::{Service, ServiceArgs};
 use crate::shell::signals::Signals;
 use crate::shell::style::{HINT, WARNING};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
+use crate::view::changes::write_issued;
 
 /// Back up, restore or run the controller, which enrols nodes and rolls out changes.
 #[derive(Debug, Args)]
@@ -34,8 +35,8 @@ enum Command {
     },
     /// Make a backup the current state, and keep the events and the modules' data.
     ///
-    /// This undoes every later change: rotated and revoked credentials work again, and newer nodes
-    /// must enrol again. Stop `mesh up` first. The bus changes at the next `mesh up` or `mesh apply`,
+    /// Later revocations and secrets stay, as far as the surviving .mesh or RabbitMQ shows them. Other
+    /// changes are undone, and newer nodes must enrol again. Stop `mesh up` first. The bus changes at the next `mesh up` or `mesh apply`,
     /// and then refuses every other copy of .mesh.
     Restore {
         /// A directory from `mesh controller backup`. Pass .mesh to make an outdated copy current.
@@ -104,19 +105,27 @@ impl fmt::Display for Restored {
         if let Some(dir) = &restored.replaced {
             writeln!(f, "the previous state is in {}", Printable(&dir.to_string_lossy()))?;
         }
-        match restored.reactivated.as_deref() {
-            Some([]) => writeln!(f, "no old credential comes back")?,
-            Some(users) => writeln!(
+        for (what, users) in [("revocation", &restored.revoked), ("secret", &restored.rotated)] {
+            if !users.is_empty() {
+                writeln!(f, "kept the later {what} of {}", users.join(", "))?;
+            }
+        }
+        write_issued(f, &restored.issued)?;
+        if !restored.issued.is_empty() {
+            writeln!(
                 f,
-                "{WARNING}warning{WARNING:#}: old credentials come back for {}; revoke or rotate \
-                 them again",
-                users.join(", ")
-            )?,
-            None => writeln!(
+                "these users have new secrets, so replace any copies of their credentials"
+            )?;
+        }
+        if restored.reactivated.is_empty() {
+            writeln!(f, "no old credential comes back")?;
+        } else {
+            writeln!(
                 f,
-                "{WARNING}warning{WARNING:#}: cannot tell which old credentials come back; repeat \
-                 every later revocation and rotation"
-            )?,
+                "{WARNING}warning{WARNING:#}: cannot tell whether these users were revoked or rotated \
+                 after the backup; repeat that before the bus starts: {}",
+                restored.reactivated.join(", ")
+            )?;
         }
         for warning in &restored.warnings {
             writeln!(f, "{WARNING}warning{WARNING:#}: {}", Printable(warning))?;

@@ -32,6 +32,8 @@ pub(crate) struct CredentialArgs {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List the users and the state of their secrets. Exits with 1 if a record is corrupt.
+    ///
+    /// A state is "(unconfirmed)" unless every server shows it now. An old secret may then still work.
     List,
     /// Replace the secrets of users, and the files that they read.
     ///
@@ -169,7 +171,8 @@ impl fmt::Display for List<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(list) = self;
         for info @ CredentialInfo { user, state, created, .. } in &list.users {
-            writeln!(f, "{STRONG}{user}{STRONG:#}: {state}, created {created}")?;
+            let doubt = if info.confirmed { "" } else { " (unconfirmed)" };
+            writeln!(f, "{STRONG}{user}{STRONG:#}: {state}{doubt}, created {created}")?;
             for key in &info.recipients {
                 writeln!(f, "  {FAINT}encrypted to {key}{FAINT:#}")?;
             }

@@ -62,7 +62,8 @@ struct JoiningNode {
     /// The node's name in the mesh file.
     #[arg(value_name = "NODE")]
     name: NodeName,
-    /// Lock out the machine that is enrolled under this name. The modules keep their grants.
+    /// Lock out the machine that is enrolled under this name. The modules keep their grants, and get
+    /// new secrets unless they were revoked by name.
     #[arg(long)]
     replace: bool,
 }

@@ -217,6 +217,10 @@ impl fmt::Display for Output {
             "{GOOD}ready{GOOD:#}: the bus is running at {}; Ctrl-C stops {stops}",
             ready.url
         )?;
+        if ready.shares_user {
+            let risk = "modules that run as this user can read all of .mesh";
+            writeln!(f, "{HINT}note{HINT:#}: {risk}; {}", Ready::SHARED_USER_HINT)?;
+        }
         if let Some(note) = &ready.cutover {
             return writeln!(f, "{HINT}note{HINT:#}: {note}");
         }

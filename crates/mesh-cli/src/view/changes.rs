@@ -175,6 +175,11 @@ impl fmt::Display for CredentialChange<'_> {
                 "{WARNING}not confirmed{WARNING:#}: the change is recorded, and takes effect when \
                  `mesh up` starts the server in this directory; {RUNNING_ELSEWHERE}"
             ),
+            Activation::NeedsExport => writeln!(
+                f,
+                "{WARNING}not confirmed{WARNING:#}: the change is recorded; {}",
+                Activation::EXPORT_HINT
+            ),
             unconfirmed @ Activation::Unconfirmed(_) => write_unconfirmed(f, unconfirmed),
             Activation::Unverified(parts) => write_unverified(f, parts),
         }

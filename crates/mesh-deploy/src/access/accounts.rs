@@ -18,6 +18,7 @@ use crate::broker::{Action, Broker, Changed, Owner, issued};
 use crate::change::Approval;
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
+use crate::project::files::MeshFiles;
 use crate::project::{BrokerKind, Project, now, remove, undeclared_installation};
 
 /// How long to wait for another operation to release the stores. It may be waiting for a reload.
@@ -148,13 +149,23 @@ async fn issue_missing(broker: &dyn Broker, stores: &mut Stores) -> Result<Vec<A
 
     let store = stores.get(broker.protocol())?;
     for (account, recipients) in &missing {
-        let secret = store.mint(&account.login, context.hash_method(), now())?;
-        let file =
-            if recipients.is_empty() { account.file.clone() } else { account.encrypted_file() };
-        issued::write(&file, &secret.document(&account.principal, &endpoint, recipients)?)?;
-        store.mark_delivered(&account.login, recipients)?;
+        issue(context, &endpoint, account, recipients, store)?;
     }
     Ok(missing.into_iter().map(|(account, _)| account).collect())
+}
+
+/// Generates a user's secret and writes its credential, encrypted unless `recipients` is empty.
+pub(crate) fn issue(
+    context: &Context,
+    endpoint: &Endpoint,
+    account: &Account,
+    recipients: &[Recipient],
+    store: &mut SecretStore,
+) -> Result<()> {
+    let secret = store.mint(&account.login, context.hash_method(), now())?;
+    let file = if recipients.is_empty() { account.file.clone() } else { account.encrypted_file() };
+    issued::write(&file, &secret.document(&account.principal, endpoint, recipients)?)?;
+    Ok(store.mark_delivered(&account.login, recipients)?)
 }
 
 /// Returns the accounts that need a secret, each with the keys to encrypt its credential to.
@@ -238,18 +249,20 @@ impl Project {
     /// mesh that has realms and no nodes.
     ///
     /// It describes the [files in effect](Self::files), and contains password hashes. Users that
-    /// have no credential yet get one; those files are returned.
+    /// have no credential yet get one; those files are returned. For a mesh without nodes that
+    /// [`up`](Self::up) has never run, it takes the current files, and records them as applied.
     ///
     /// # Errors
     /// Fails if the mesh files are invalid, a file cannot be written, this directory is outdated, or
     /// the mesh runs its own server for its nodes.
     /// The first export for a broker that the mesh does not run needs [`Approval::Install`].
     pub async fn export(&self, file: &Path, approvals: &[Approval]) -> Result<Vec<IssuedFile>> {
-        self.files()?.require_valid()?;
+        let deployment = self.deployment_to_export()?;
+        deployment.files.require_valid()?;
         check_writable(file, Overwrite::Replace)?;
-        self.deployment()?.brokers.primary().prepare(Action::Export).await?;
+        deployment.brokers.primary().prepare(Action::Export).await?;
         let mut stores = Stores::lock(self, "mesh bus export").await?;
-        let deployment = self.deployment()?;
+        let deployment = self.deployment_to_export()?;
         deployment.note_unapplied_edits();
 
         let broker = deployment.brokers.primary();
@@ -263,7 +276,20 @@ impl Project {
         let store = stores.get(broker.protocol())?;
         store.deactivate_absent(deployment.files.file())?;
         issued::refresh(broker.context(), &broker.endpoint()?)?;
+        if deployment.is_exported() {
+            broker.send_accounts(store).await?;
+            self.save_applied(&deployment.files)?;
+        }
         write_private(file, &Secret::new(broker.export(store)?), Overwrite::Replace)?;
         Ok(issued_files(new_accounts))
+    }
+
+    fn deployment_to_export(&self) -> Result<Deployment> {
+        let in_effect = self.deployment()?;
+        if !in_effect.is_exported() {
+            return Ok(in_effect);
+        }
+        let current = Deployment::new(self, MeshFiles::read(self.mesh_file())?)?;
+        Ok(if current.is_exported() { current } else { in_effect })
     }
 }

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 
 use mesh_core::identity::Principal;
 use mesh_core::name::{NodeName, PersonName, UserName};
-use mesh_core::time::Timestamp;
 use mesh_cutover::FileJournal;
 use mesh_secrets::{
     Recipient, Rotation, RotationOptions, RotationTarget, SecretStore, State, StoreError,
@@ -24,7 +23,7 @@ use crate::broker::context::{Account, display_name};
 use crate::broker::{Action, Broker, Nats, issued, own};
 use crate::deployment::Deployment;
 use crate::error::{Error, Result};
-use crate::project::{BrokerKind, Project, never_applied, now, remove};
+use crate::project::{BrokerKind, Project, now, remove};
 
 /// A selection of users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,36 +81,6 @@ impl CredentialReport {
             self.users.push(UserChange { user, changed, file });
         }
     }
-}
-
-/// The result of [`Project::credentials`].
-#[derive(Debug, Clone, Default, Serialize)]
-#[non_exhaustive]
-pub struct CredentialList {
-    /// The users that have or had a credential.
-    pub users: Vec<CredentialInfo>,
-    /// The people who have never had one.
-    pub without_credential: Vec<String>,
-    /// The invalid files in the secret stores, each with the reason.
-    pub corrupt: Vec<String>,
-}
-
-/// The state of a user's secret.
-#[derive(Debug, Clone, Serialize)]
-#[non_exhaustive]
-pub struct CredentialInfo {
-    /// The user.
-    pub user: String,
-    /// `live`, `undelivered`, `revoked` or `deactivated`.
-    pub state: &'static str,
-    /// When the secret was generated or taken over.
-    pub created: Timestamp,
-    /// The keys that the credential was encrypted to.
-    pub recipients: Vec<String>,
-    /// Whether the mesh file configures another bcrypt cost than the secret uses.
-    pub outdated: bool,
-    /// Whether a rotation was interrupted.
-    pub rotating: bool,
 }
 
 impl Project {
@@ -199,7 +168,7 @@ impl Project {
         let has_only_own_server =
             self.bus_dir().path().exists() && !self.store_dir(BrokerKind::Amqp).exists();
         if !self.applied_file().exists() && !has_only_own_server {
-            return Err(never_applied());
+            return Err(self.not_applied());
         }
         let mut stores = Stores::lock(self, "mesh credential revoke").await?;
         let deployment = match self.deployment() {
@@ -223,7 +192,11 @@ impl Project {
             for login in logins {
                 let changed = match store.revoke(login, users.node()) {
                     Err(StoreError::UnknownUser(_) | StoreError::Corrupt(..)) => {
-                        store.force_revoke(login, now()).map(|()| true)?
+                        match users.node() {
+                            Some(node) => store.force_revoke_with(login, node, now())?,
+                            None => store.force_revoke(login, now())?,
+                        }
+                        true
                     }
                     changed => changed?,
                 };
@@ -280,45 +253,6 @@ impl Project {
         session.update_target().await?;
         Ok(session.close())
     }
-
-    /// Lists the state of each user's secret.
-    ///
-    /// # Errors
-    /// Fails if the mesh has never been applied, or a secret store is unreadable.
-    pub async fn credentials(&self) -> Result<CredentialList> {
-        let deployment = self.applied_deployment()?;
-        let mut stores = Stores::lock(self, "mesh credential list").await?;
-        let mut list = CredentialList::default();
-        let mut listed = BTreeSet::new();
-        for broker in deployment.brokers.iter() {
-            let store = stores.get(broker.protocol())?;
-            let outdated: BTreeSet<_> = store.outdated(broker.context().hash_method()).collect();
-            for (login, record) in
-                store.records().filter(|(it, _)| listed.insert(display_name(store, it)))
-            {
-                list.users.push(CredentialInfo {
-                    user: display_name(store, login),
-                    state: match record.state {
-                        State::Revoked => "revoked",
-                        State::Deactivated => "deactivated",
-                        State::Minted => "undelivered",
-                        _ => "live",
-                    },
-                    created: record.created,
-                    recipients: record.recipients.iter().map(ToString::to_string).collect(),
-                    outdated: outdated.contains(login),
-                    rotating: record.next.is_some() || record.document.is_some(),
-                });
-            }
-            let corrupt = store.corrupt_files().iter();
-            list.corrupt
-                .extend(corrupt.map(|file| format!("{}: {}", file.path.display(), file.reason)));
-        }
-        list.users.sort_by(|a, b| a.user.cmp(&b.user));
-        let people = deployment.files.file().people.iter().map(|it| format!("person.{}", it.name));
-        list.without_credential = people.filter(|person| !listed.contains(person)).collect();
-        Ok(list)
-    }
 }
 
 /// What to do if a user already has a secret.
@@ -338,7 +272,7 @@ struct Session<'a> {
 
 /// Locks the stores, and reads the files that are applied at that moment.
 async fn lock_applied(project: &Project, action: &'static str) -> Result<(Deployment, Stores)> {
-    project.applied_sources()?.ok_or_else(never_applied)?;
+    project.applied_sources()?.ok_or_else(|| project.not_applied())?;
     let stores = Stores::lock(project, action).await?;
     Ok((project.applied_deployment()?, stores))
 }

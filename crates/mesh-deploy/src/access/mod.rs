@@ -5,4 +5,5 @@ pub(crate) mod certificate;
 pub(crate) mod credentials;
 mod delivery;
 pub(crate) mod keys;
+pub(crate) mod list;
 pub(crate) mod nodes;

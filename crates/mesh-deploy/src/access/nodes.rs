@@ -16,7 +16,7 @@ use mesh_secrets::{Endpoint, Method, SecretStore, State};
 use super::accounts::{self, Stores};
 use super::credentials::CredentialReport;
 use crate::broker::activation::Activation;
-use crate::broker::context::display_name;
+use crate::broker::context::{Account, Role, display_name};
 use crate::broker::{Action, Owner};
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -32,7 +32,8 @@ const TOKEN_METHOD: Method = Method::Bcrypt { cost: 4 };
 pub enum IfEnrolled {
     /// Fail.
     Refuse,
-    /// Lock that machine out. The node's modules keep their grants.
+    /// Lock that machine out. The node's modules keep their grants, and get new secrets unless
+    /// they were revoked by name.
     Replace,
 }
 
@@ -179,7 +180,7 @@ impl Project {
             let store = stores.get(broker.protocol())?;
             let mut logins = remove_tokens(&deployment, node, store)?;
             for login in users_on(node, store) {
-                store.force_revoke(&login, now())?;
+                store.force_revoke_with(&login, node, now())?;
                 report.push(display_name(store, &login), true, None);
                 logins.insert(login);
             }
@@ -189,16 +190,27 @@ impl Project {
         Ok(report)
     }
 
+    /// Gives new secrets to a node's users, except for those that were revoked by name. A host has no
+    /// other way to get one.
     async fn reissue_node(&self, node: &NodeName) -> Result<Activation> {
         let mut stores = Stores::lock(self, PURPOSE).await?;
         let deployment = self.applied_deployment()?;
         let _cutover = deployment.hold_cutover()?;
         let mut activation = Activation::Live;
-        let mut reissued = Vec::new();
+        let mut reissued = None;
         for broker in deployment.brokers.iter() {
             let store = stores.get(broker.protocol())?;
-            let logins = users_on(node, store);
+            let (logins, revoked): (Vec<_>, Vec<_>) = users_on(node, store)
+                .into_iter()
+                .partition(|user| is_host(store, user) || !store.is_revoked_by_name(user));
             let mut accounts = broker.accounts();
+            for Account { name, .. } in accounts.iter().filter(|it| revoked.contains(&it.login)) {
+                if broker.context().role != Role::Target {
+                    self.note(format!(
+                        "{name} stays revoked until `mesh credential rotate {name}`"
+                    ));
+                }
+            }
             accounts.retain(|account| logins.contains(&account.login));
             broker.prepare(Action::Reissue(&accounts, store)).await?;
             accounts.iter().try_for_each(|account| remove(&account.file))?;
@@ -211,9 +223,9 @@ impl Project {
             }
             let synced = accounts::sync(broker, &mut stores).await?;
             activation.merge(synced.activation);
-            reissued = accounts;
+            reissued.get_or_insert(accounts);
         }
-        deployment.refresh_cutover_credentials(&reissued)?;
+        deployment.refresh_cutover_credentials(&reissued.unwrap_or_default())?;
         activation.require_quorum()
     }
 
@@ -253,8 +265,12 @@ impl Project {
 fn users_on(node: &NodeName, store: &SecretStore) -> Vec<UserName> {
     let users = store.users().filter(|user| store.node(user).as_ref() == Some(node));
     let mut users: Vec<_> = users.cloned().collect();
-    users.sort_by_key(|user| !matches!(store.principal(user), Some(Principal::Host { .. })));
+    users.sort_by_key(|user| !is_host(store, user));
     users
+}
+
+fn is_host(store: &SecretStore, user: &UserName) -> bool {
+    matches!(store.principal(user), Some(Principal::Host { .. }))
 }
 
 /// Deletes the records of a node's tokens. An ID holds only the start of a long node name, so a

@@ -31,7 +31,7 @@ use mesh_policy::perm::Diff;
 use mesh_secrets::{Overwrite, State, write_private};
 use serde::Serialize;
 
-use self::plan::Plan;
+use self::plan::{Plan, Scope};
 use self::rollout::Follower;
 use crate::access::accounts::{self, IssuedFile, Stores, Synced};
 use crate::broker::activation::Activation;
@@ -298,7 +298,8 @@ impl Project {
         self.check_applied(plan.old_files())?;
         let is_current = plan.new.project.mesh_file() == self.mesh_file()
             && new.brokers.primary().protocol() == plan.new.brokers.primary().protocol()
-            && plan.transition().gather_facts().await? == plan.facts;
+            && (plan.scope == Scope::Releases
+                || plan.transition().gather_facts().await? == plan.facts);
         if is_current { Ok(()) } else { Err(superseded()) }
     }
 }
@@ -326,8 +327,12 @@ pub(crate) fn check_approvals(plan: &Plan, approvals: &[Approval]) -> Result<()>
             setting.validate(topology).map_err(|error| Error::invalid(error, hint))?;
         }
     }
-    if approvals.contains(&Approval::Prune) {
-        plan.new.project.refuse_during_cutover("delete consumers")?;
+    // A release needs this approval to stop a module.
+    if approvals.contains(&Approval::Prune) && plan.scope != Scope::Releases {
+        // A backup from a cutover that has ended needs it to go back to RabbitMQ.
+        if !plan.changes().iter().any(|it| matches!(it, Change::Recreate { .. })) {
+            plan.new.project.refuse_during_cutover("delete consumers")?;
+        }
         plan.transition().check_pruning(plan.facts)?;
     }
     Ok(())
@@ -356,8 +361,11 @@ impl BrokerUpdate<'_> {
     async fn run(mut self) -> Result<Applied> {
         let Deployment { project, files, brokers } = self.new;
         self.prepare_state_dir().await?;
-        if let Some(amqp) = brokers.amqp().filter(|_| self.plan.updates_amqp) {
-            self.update_amqp(amqp).await?;
+        match (self.plan.scope, brokers.amqp()) {
+            (Scope::Releases, _) => return project.save_applied(files).map(|()| self.applied),
+            (Scope::Everything, Some(amqp)) => self.update_amqp(amqp).await?,
+            (Scope::NatsAndSecrets, Some(amqp)) => self.update_secrets_on_amqp(amqp).await?,
+            (Scope::Nats, _) | (_, None) => {}
         }
         if let Some(nats) = brokers.nats() {
             self.update_consumers(nats).await?;
@@ -502,6 +510,16 @@ impl BrokerUpdate<'_> {
         Ok(())
     }
 
+    /// Gives RabbitMQ the secrets of a restore. Its users keep the cutover's restrictions.
+    async fn update_secrets_on_amqp(&mut self, amqp: &Amqp) -> Result<()> {
+        self.begin(Step::UpdateAmqp);
+        let _cutover = self.new.hold_cutover()?;
+        let synced = accounts::sync(amqp, &mut self.stores).await?;
+        self.record(amqp.context(), synced);
+        self.live.push(BrokerKind::Amqp);
+        Ok(())
+    }
+
     async fn update_consumers(&self, nats: &Nats) -> Result<()> {
         if !self.plan.facts.is_nats_running {
             return Ok(());
@@ -537,12 +555,16 @@ impl BrokerUpdate<'_> {
         let activation = synced.activation.clone();
         let removes_access = !synced.deactivated.is_empty() || self.may_narrow();
         self.record(nats.context(), synced);
+        if nats.is_away().await {
+            return Ok(());
+        }
         self.applied.unverified = nats.unverified().await?;
 
         let is_stopped = nats.owner() == Owner::Mesh && !self.plan.facts.is_nats_running;
         if is_stopped || activation == Activation::NoServer {
             // A stopped server does not matter while it is only the target of a future cutover.
-            if nats.context().role == Role::Sole || self.plan.facts.is_cutover_active {
+            let is_needed = nats.context().role == Role::Sole && activation != Activation::Live;
+            if is_needed || self.plan.facts.is_cutover_active {
                 self.limit_to(Outcome::Saved);
             }
             return Ok(());

@@ -38,9 +38,20 @@ pub struct Plan {
     pub(crate) facts: Facts,
     pub(crate) servers: Move,
     pub(crate) changes: Vec<Change>,
-    /// Whether `apply` updates RabbitMQ, if the mesh is on it.
-    pub(crate) updates_amqp: bool,
+    pub(crate) scope: Scope,
     notes: Vec<String>,
+}
+
+/// What `apply` updates, of the brokers that the mesh has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Everything,
+    /// NATS, and the secrets on RabbitMQ, which a restore has changed during a cutover.
+    NatsAndSecrets,
+    /// A cutover restricts RabbitMQ's users, or RabbitMQ is lost.
+    Nats,
+    /// No broker. During a cutover, a release must not depend on both being up.
+    Releases,
 }
 
 impl Plan {
@@ -115,9 +126,12 @@ impl Plan {
             changes.extend(accounts.iter().filter(|it| !it.is_optional()).map(create_user));
         }
         let servers = transition.servers(facts);
-        // During a cutover, an import would lift the restrictions on the source's users.
-        let updates_amqp = !facts.is_cutover_active;
-        Ok(Self { old, new, facts, servers, changes, updates_amqp, notes })
+        let scope = match facts {
+            Facts { is_cutover_active: false, .. } => Scope::Everything,
+            Facts { is_restored: true, .. } => Scope::NatsAndSecrets,
+            Facts { .. } => Scope::Nats,
+        };
+        Ok(Self { old, new, facts, servers, changes, scope, notes })
     }
 
     pub(crate) fn transition(&self) -> Transition<'_> {
@@ -183,12 +197,12 @@ impl Plan {
     async fn review(&mut self, broker: &dyn Broker, stores: &mut Stores) -> Result<()> {
         // A mesh that has lost RabbitMQ needs a target for `finish --source-lost`.
         if broker.context().role == Role::Source
-            && self.only_names_target()
+            && (self.only_names_target() || self.scope == Scope::NatsAndSecrets)
             && let Err(error) = broker.confirm_current().await
             && error.kind == ErrorKind::Unavailable
         {
             self.notes.push(format!("RabbitMQ was not checked: {}", error.message));
-            self.updates_amqp = false;
+            self.scope = Scope::Nats;
             return Ok(());
         }
         let old = self.old.as_ref().and_then(|old| old.brokers.get(broker.protocol()));
@@ -210,6 +224,12 @@ impl Plan {
 
 fn transition<'a>(old: Option<&'a Deployment>, new: &'a Deployment) -> Transition<'a> {
     Transition { old: old.map(|old| &old.brokers), new: &new.brokers }
+}
+
+/// Returns whether a release changes, and nothing else that a cutover permits.
+fn is_only_release(old: &Deployment, new: &Deployment) -> bool {
+    let has_release = old.files.sources.releases.modules != new.files.sources.releases.modules;
+    has_release && old.bus().events == new.bus().events
 }
 
 fn create_user(account: &Account) -> Change {
@@ -318,6 +338,14 @@ impl Project {
             let new = Deployment::new(self, files)?;
             let old = self.applied()?.map(|files| Deployment::new(self, files)).transpose()?;
 
+            if old.as_ref().is_some_and(|old| is_only_release(old, &new))
+                && self.cutover_phase()?.is_active()
+                && !self.is_restored()
+            {
+                new.brokers.refuse_if_outdated().await?;
+                let facts = Facts { is_cutover_active: true, ..Facts::default() };
+                return Ok(Plan { scope: Scope::Releases, ..Plan::new(old, new, facts)? });
+            }
             let facts = transition(old.as_ref(), &new).gather_facts().await?;
             let brokers = new.brokers.clone();
             let mut plan = Plan::new(old, new, facts)?;
@@ -403,6 +431,21 @@ mod tests {
             let error = check_transition(Some(&mesh(old, "")), &mesh(new, ""), facts).err();
             assert_eq!(error.is_some(), refusal.is_some(), "{old} to {new}: {error:?}");
             assert!(error.zip(refusal).is_none_or(|(error, text)| error.message.contains(text)));
+        }
+    }
+
+    #[test]
+    fn cutover_permits_a_release_but_no_other_change_of_a_manifest() {
+        let target = &*format!("{AMQP}\nlisten = '10.0.0.1:1'");
+        let old = mesh(target, "run.command = ['1']");
+        for (manifest, is_allowed) in [
+            ("run = { command = ['2'], env.KEY.file = 'key' } # a comment", true),
+            ("", true),
+            ("run.command = ['1']\nemits = ['x']", false),
+            ("run.command = ['1']\ndelivery.ordered = true", false),
+        ] {
+            let result = check_transition(Some(&old), &mesh(target, manifest), MOVING);
+            assert_eq!(result.is_ok(), is_allowed, "{manifest}: {result:?}");
         }
     }
 

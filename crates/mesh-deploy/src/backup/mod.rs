@@ -1,6 +1,7 @@
 //! Copies the state directory, and [restores](restore) a copy.
 
 pub(crate) mod restore;
+mod secrets;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

@@ -4,34 +4,38 @@
 //!
 //! 1. Copy the backup to `restoring` in the state directory. A failure has changed nothing.
 //! 2. Move the files that it replaces to a new directory in `replaced`.
-//! 3. Move its files into place, and mark the state as [restored](crate::broker::history).
-//! 4. Remove `restoring`.
+//! 3. Move its files into place.
+//! 4. Keep the [later revocations and secrets](super::secrets), and mark the state as
+//!    [restored](crate::broker::history).
+//! 5. Remove `restoring`.
 //!
 //! Other commands refuse a directory that has `restoring`. Repeating the restore completes it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use mesh_core::credential::Fingerprint;
-use mesh_core::name::UserName;
+use mesh_core::identity::Principal;
 use mesh_manifest::Bus;
-use mesh_secrets::atomic_write;
-use mesh_secrets::{StoredVerifier, prepare_dir};
+use mesh_secrets::{atomic_write, prepare_dir};
 use mesh_server::cluster::term_file;
 use mesh_server::history::History;
 use serde::Serialize;
 
+use super::secrets::{Evidence, Merged, Outcome, Replaced, mesh_ids};
 use super::{
     EXTERNAL, REPLACED, copy_dir, copy_file, data_paths, excluded_paths, is_same_file,
     restore_credentials, save_credentials, sync,
 };
-use crate::access::accounts::Stores;
-use crate::broker::amqp::Export;
+use crate::access::accounts::{IssuedFile, Stores};
+use crate::broker::activation::Activation;
+use crate::broker::amqp::Amqp;
 use crate::broker::own::server;
-use crate::broker::{Action, Broker, Owner, tls};
+use crate::broker::{Action, Owner, tls};
 use crate::cutover::target;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -60,12 +64,18 @@ const KEPT: [&str; 9] = [
 ];
 
 /// The result of [`Project::restore_backup`].
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The users whose restored credentials had been rotated, revoked or removed. `None` if that
-    /// is unknown, because the latest state is not here.
-    pub reactivated: Option<Vec<String>>,
+    /// The users whose old credentials may come back, because nothing that has survived shows whether
+    /// they were revoked or rotated after the backup.
+    pub reactivated: Vec<String>,
+    /// The users that have lost access since the backup, and stay locked out.
+    pub revoked: Vec<String>,
+    /// The users that keep a secret which is newer than the backup.
+    pub rotated: Vec<String>,
+    /// The new credentials of the users whose latest secret is unknown.
+    pub issued: Vec<IssuedFile>,
     /// The directory with the state that was replaced, which can be restored in turn.
     pub replaced: Option<PathBuf>,
     /// Whether only [`Project::apply`] makes the state live. Otherwise, [`Project::up`] does.
@@ -74,12 +84,9 @@ pub struct Restored {
     pub warnings: Vec<String>,
 }
 
-/// The hash of each active secret.
-type Secrets = BTreeMap<UserName, StoredVerifier>;
-
 impl Project {
-    /// Replaces the state with a [backup](Self::backup), and keeps the events, the consumers' floors
-    /// and the modules' data. If `dir` is the state directory itself, its content stays.
+    /// Replaces the state with a [backup](Self::backup), and keeps the events, the consumers' floors,
+    /// the modules' data, and the later revocations and secrets. If `dir` is the state directory itself, its content stays.
     ///
     /// No broker changes yet. The next change overrides whatever the brokers have, after which they
     /// refuse every other copy of the state.
@@ -94,7 +101,10 @@ impl Project {
         let stores = Stores::lock(self, "mesh controller restore").await?;
 
         let before = self.applied_deployment().ok();
-        let latest = latest_secrets(before.as_ref(), &stores).await;
+        let was_current = match &before {
+            Some(before) => is_current(before).await,
+            None => false,
+        };
         let old = before.as_ref().and_then(|before| Identity::of(before).ok());
         let is_in_place = is_same_file(dir, &self.state_dir());
         // Without a later state, the mesh files are the best evidence of what the nodes run.
@@ -103,19 +113,34 @@ impl Project {
             None => MeshFiles::read(self.mesh_file()).ok().map(Arc::new),
         };
 
+        let bus = backup.file().bus.clone();
         let mut replaced = None;
         if is_in_place {
             self.refuse_during_restore()?;
         } else {
-            replaced = self.exchange_files(dir, &backup.file().bus, before.as_ref())?;
-            restore_credentials(&Deployment::new(self, backup)?, dir)?;
+            replaced = self.exchange_files(dir, &bus, before.as_ref())?;
         }
+        let after = Deployment::new(self, backup)?;
+        let mut evidence = Evidence { replaced: None, was_current: false, export: None };
+        if !is_in_place {
+            restore_credentials(&after, dir)?;
+            let previous = last_replaced(&self.state_dir());
+            evidence.replaced = previous.and_then(|dir| Replaced::open(self, &dir));
+            evidence.was_current = was_current && evidence.replaced.is_some();
+        }
+        // The stores have other records now.
+        drop(stores);
+        let mut stores = Stores::lock(self, "mesh controller restore").await?;
+        let amqp = after.brokers.amqp();
+        let export = OptionFuture::from(amqp.map(Amqp::observe)).await.flatten();
+        let merged = Evidence { export: export.as_ref(), ..evidence }.apply(&after, &mut stores)?;
+
+        amqp.zip(export.as_ref()).map_or(Ok(()), |(amqp, export)| amqp.override_change(export))?;
         remove(&term_file(&self.bus_dir()))?;
         History::new(self.restored_marker()).record_new()?;
         remove(&self.state_dir().join(STAGING))?;
         drop(stores);
 
-        let after = self.applied_deployment()?;
         let stranded = target::stranded_events(&after).await;
         let mut warnings =
             Vec::from_iter(stranded.map(|it| format!("{}; {}", it.message, it.hint)));
@@ -123,17 +148,26 @@ impl Project {
             warnings = old.differences(&Identity::of(&after)?);
         }
         warnings.extend(deployed.and_then(|deployed| undone_releases(&deployed, &after.files)));
-        let mut export = None;
-        if let Some(amqp) = after.brokers.amqp() {
-            export = amqp.override_latest_change().await?;
-            if export.is_none() {
-                let warning = "RabbitMQ did not answer; if it returns, repeat this command";
-                warnings.push(warning.to_owned());
+        warnings.extend(replaced_hosts(&merged).filter(|_| self.controller_dir().exists()));
+        if amqp.is_some() && export.is_none() {
+            warnings.push("RabbitMQ did not answer; if it returns, repeat this command".to_owned());
+        }
+        warnings.extend(after.is_exported().then(|| Activation::EXPORT_HINT.to_owned()));
+        let needs_apply = after.brokers.primary().owner() == Owner::Other;
+        let mut restored = Restored { replaced, needs_apply, warnings, ..Restored::default() };
+        restored.reactivated = merged.uncertain;
+        for (user, (outcome, account)) in merged.changed {
+            match outcome {
+                Outcome::Revoked => restored.revoked.push(user),
+                Outcome::Rotated => restored.rotated.push(user),
+                Outcome::Issued => {
+                    let is_encrypted = !account.file.exists();
+                    let file = if is_encrypted { account.encrypted_file() } else { account.file };
+                    restored.issued.push(IssuedFile { user, file });
+                }
             }
         }
-        let reactivated = reactivated(&after, latest, export).await?;
-        let needs_apply = after.brokers.primary().owner() == Owner::Other;
-        Ok(Restored { reactivated, replaced, needs_apply, warnings })
+        Ok(restored)
     }
 
     pub(crate) fn refuse_during_restore(&self) -> Result<()> {
@@ -173,8 +207,9 @@ impl Project {
         remove(&state.join(EXTERNAL))?;
 
         // After an interruption in step 2, the rest of the old state joins its first part. After one
-        // in step 3, the directory has only files of the backup.
+        // in step 3 or 4, the directory has only files of the backup.
         let outgoing = state.join(REPLACED).join("partial");
+        let has_only_backup = staging.exists() && !outgoing.exists();
         let had_state = outgoing.exists() || (self.applied_file().exists() && !staging.exists());
         prepare_dir(&state.join(REPLACED))?;
         prepare_dir(&outgoing)?;
@@ -190,7 +225,12 @@ impl Project {
         before.map_or(Ok(()), |before| save_credentials(before, &outgoing))?;
         move_out(&state, &outgoing, &kept)?;
         let replaced = outgoing.with_file_name(now().as_millis().to_string());
-        fs::rename(&outgoing, &replaced).map_err(Error::io(&replaced))?;
+        // Step 4 needs the last directory to be that of the real state.
+        if has_only_backup {
+            remove(&outgoing)?;
+        } else {
+            fs::rename(&outgoing, &replaced).map_err(Error::io(&replaced))?;
+        }
 
         merge_audit_logs(&staging, &state)?;
         move_in(&staging, &state)?;
@@ -200,7 +240,7 @@ impl Project {
 
 /// The parts of a state whose return to an earlier value needs the operator's attention.
 struct Identity {
-    mesh_ids: Vec<Vec<u8>>,
+    mesh_ids: BTreeSet<Vec<u8>>,
     broker: BrokerKind,
     bus: Bus,
     certificate: Option<Fingerprint>,
@@ -209,11 +249,8 @@ struct Identity {
 impl Identity {
     fn of(deployment: &Deployment) -> Result<Self> {
         let project = &deployment.project;
-        let mesh_id = |broker: &dyn Broker| {
-            fs::read(project.store_dir(broker.protocol()).join(".mesh-id")).ok()
-        };
         Ok(Self {
-            mesh_ids: deployment.brokers.iter().filter_map(mesh_id).collect(),
+            mesh_ids: mesh_ids(project),
             broker: deployment.brokers.active()?.protocol(),
             bus: deployment.bus().clone(),
             certificate: tls::fingerprint(&project.bus_dir().certificate_file()),
@@ -222,7 +259,7 @@ impl Identity {
 
     fn differences(&self, restored: &Self) -> Vec<String> {
         // This is allowed, because someone may have run `mesh up` on a new machine first.
-        if !self.mesh_ids.iter().any(|id| restored.mesh_ids.contains(id)) {
+        if self.mesh_ids.is_disjoint(&restored.mesh_ids) {
             let step = "if that is a mistake, restore the previous state";
             return vec![format!(
                 "the backup is of another mesh than the one that was here; {step}"
@@ -254,6 +291,10 @@ impl Identity {
 
 /// Warns that hosts will replace the `deployed` releases with those of the `restored` files.
 fn undone_releases(deployed: &MeshFiles, restored: &MeshFiles) -> Option<String> {
+    let has_other_secrets = |name| {
+        let [now, old] = [deployed, restored].map(|it| it.sources.releases.modules.get(name));
+        now.zip(old).is_some_and(|(now, old)| now.secrets != old.secrets)
+    };
     let mut changes = Vec::new();
     for now in deployed.mesh().modules().map(|it| &it.manifest).filter(|it| it.run.is_some()) {
         let name = &now.name;
@@ -263,6 +304,9 @@ fn undone_releases(deployed: &MeshFiles, restored: &MeshFiles) -> Option<String>
                 .push(format!("return {name} from version {} to {}", now.version, old.version)),
             Some(old) if old.run != now.run => {
                 changes.push(format!("return {name} to its old `[run]`"));
+            }
+            Some(_) if has_other_secrets(name) => {
+                changes.push(format!("return {name} to its old secrets"));
             }
             Some(_) => {}
         }
@@ -348,39 +392,38 @@ fn entries(from: &Path, to: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
     pairs.collect::<Result<_, _>>().map_err(Error::io(from))
 }
 
-/// Returns the NATS secrets of a surviving directory, if they are known to be the bus's.
-async fn latest_secrets(before: Option<&Deployment>, stores: &Stores) -> Option<Secrets> {
-    let Deployment { project, brokers, .. } = before?;
+/// Returns whether the brokers confirm that a surviving directory has made their latest change.
+async fn is_current(before: &Deployment) -> bool {
+    let Deployment { project, brokers, .. } = before;
     // A backup that was put in place by hand has no floors.
-    let nats =
-        brokers.nats().filter(|_| !project.is_restored() && project.floors_file().exists())?;
-    nats.confirm_current().await.ok()?;
-    nats.prepare(Action::Change).await.ok()?;
-    let store = &stores.nats;
-    let secret = |user: &UserName| Some((user.clone(), store.active(user.as_str())?.clone()));
-    Some(store.users().filter_map(secret).collect())
+    let has_run = brokers.amqp().is_some() || project.floors_file().exists();
+    let mut is_current = has_run && !project.is_restored();
+    for broker in brokers.iter() {
+        is_current = is_current
+            && broker.confirm_current().await.is_ok()
+            && broker.prepare(Action::Change).await.is_ok();
+    }
+    is_current
 }
 
-/// Returns the restored users whose secrets the broker does not accept at present.
-async fn reactivated(
-    after: &Deployment,
-    latest: Option<Secrets>,
-    export: Option<Export>,
-) -> Result<Option<Vec<String>>> {
-    let broker = after.brokers.active()?;
-    let mut stores = Stores::lock(&after.project, "mesh controller restore").await?;
-    let store = stores.get(broker.protocol())?;
-    let mut accounts = broker.accounts();
-    accounts.retain(|it| store.active(it.login.as_str()).is_some());
-    match broker.protocol() {
-        BrokerKind::Amqp => {
-            let Some(export) = export else { return Ok(None) };
-            accounts.retain(|it| !export.admits(it.login.as_str(), store));
-        }
-        BrokerKind::Nats => {
-            let Some(latest) = latest else { return Ok(None) };
-            accounts.retain(|it| latest.get(&it.login) != store.active(it.login.as_str()));
-        }
-    }
-    Ok(Some(accounts.into_iter().map(|account| account.name).collect()))
+/// Returns the directory of the state that was replaced last.
+fn last_replaced(state: &Path) -> Option<PathBuf> {
+    let entries = fs::read_dir(state.join(REPLACED)).ok()?.flatten();
+    let dated = entries.filter_map(|it| Some((it.file_name().to_str()?.parse::<u64>().ok()?, it)));
+    dated.max_by_key(|(time, _)| *time).map(|(_, entry)| entry.path())
+}
+
+/// Names the hosts whose enrolment in the backup is older than their secret.
+fn replaced_hosts(merged: &Merged) -> Option<String> {
+    let nodes = merged.changed.values().filter_map(|(outcome, account)| match &account.principal {
+        Principal::Host { node } if *outcome != Outcome::Revoked => Some(node.as_str()),
+        _ => None,
+    });
+    let nodes = Vec::from_iter(nodes).join(", ");
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "the backup lacks the latest enrolment of {nodes}; once the mesh runs, enrol each again \
+             with --replace, unless `mesh up` hosts it"
+        )
+    })
 }

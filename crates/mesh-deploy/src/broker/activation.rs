@@ -15,6 +15,8 @@ pub enum Activation {
     /// runs from another copy of it does not.
     #[default]
     NoServer,
+    /// The operator runs the server from `mesh bus export`, and it does not show the latest export.
+    NeedsExport,
     /// These members of a cluster may still run with an earlier configuration.
     Unconfirmed(Vec<MemberStatus>),
     /// The owner of a server with JWT accounts must act, and no client can check that. Each entry
@@ -26,6 +28,10 @@ impl Activation {
     /// The next step for members in the state [`MemberState::NeedsRestart`].
     pub const RESTART_HINT: &str = "restart `mesh bus run` on each member that needs it, one at a \
         time, when `mesh status` reports that all replicas are current";
+
+    /// The next step for [`NeedsExport`](Self::NeedsExport).
+    pub const EXPORT_HINT: &str =
+        "run `mesh bus export FILE`, and reload the server with that file";
 
     /// Returns the members on which old secrets and permissions may still work.
     #[must_use]

@@ -8,6 +8,7 @@ use mesh_policy::compose::{ComposeOptions, Composition, ServerOverrides, Verifie
 use mesh_secrets::{SecretStore, StoredVerifier};
 
 use super::context::Context;
+use super::interface::Loaded;
 use crate::error::{Error, Result};
 
 pub(super) const HINT: &str = "run `mesh check` for details";
@@ -44,8 +45,8 @@ impl Config {
     }
 
     /// Returns the complete configuration of a NATS server.
-    pub(crate) fn nats_server(&self) -> Result<String> {
-        let text = self.composition.render_nats(self, &ServerOverrides::default());
+    pub(crate) fn nats_server(&self, overrides: &ServerOverrides) -> Result<String> {
+        let text = self.composition.render_nats(self, overrides);
         text.map_err(|error| Error::invalid(error, HINT))
     }
 
@@ -63,6 +64,12 @@ impl Config {
             .rabbit_definitions(vhost, &hash)
             .map_err(|error| Error::invalid(error, HINT))
     }
+}
+
+/// Returns the accounts in a file that [`Config`] has rendered for NATS.
+pub(super) fn accounts_in(text: &str) -> Loaded {
+    let logins = text.lines().filter_map(mesh_server::dir::login_in);
+    logins.map(|(user, hash)| (user.to_owned(), hash.to_owned())).collect()
 }
 
 impl Verifiers for Config {

@@ -1,6 +1,6 @@
 //! The operations that every kind of broker implements.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use mesh_admin::genesis;
@@ -65,6 +65,9 @@ pub(crate) trait Broker: Send + Sync {
         users: &BTreeSet<UserName>,
     ) -> Result<Activation>;
 
+    /// Returns the accounts that every server has now. Fails if that cannot be observed.
+    async fn loaded_accounts(&self) -> Result<Loaded>;
+
     /// Returns the accounts in the format that the broker's operator loads.
     fn export(&self, store: &SecretStore) -> Result<String>;
 
@@ -74,6 +77,9 @@ pub(crate) trait Broker: Send + Sync {
     /// Reads the state of the streams or queues.
     async fn inspect_streams(&self, inspection: &mut Inspection) -> Result<genesis::Status>;
 }
+
+/// The password hash of each login that a broker admits. It is empty if the hash is unknown.
+pub(crate) type Loaded = BTreeMap<String, String>;
 
 /// Who runs a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -57,6 +57,16 @@ impl Nats {
         }
     }
 
+    /// Returns whether this is someone else's server that a future cutover moves to, and does not
+    /// answer. It then misses changes until `arm`.
+    pub(crate) async fn is_away(&self) -> bool {
+        match self {
+            // `mesh up` gives these the applied files.
+            Self::Server(_) | Self::Cluster(_) => false,
+            Self::Included(Included(server)) | Self::Jwt(Jwt(server)) => server.is_away().await,
+        }
+    }
+
     /// Checks that what modules publish reaches the streams, which must exist.
     pub(crate) async fn check_streams(&self) -> Result<()> {
         match self {

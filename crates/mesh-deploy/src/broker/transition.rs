@@ -263,7 +263,10 @@ impl Transition<'_> {
 /// Refuses to change what a cutover or an existing mesh depends on.
 fn check_fixed_settings(old: &Context, new: &Context, facts: Facts) -> Result<()> {
     if facts.is_cutover_active && !old.files.is_same_except_event_limits(&new.files) {
-        return Err(frozen("change anything but `[bus.events]`"));
+        return Err(frozen("change anything but `[bus.events]` in the mesh file"));
+    }
+    if let Some(name) = new.files.changed_manifest(&old.files).filter(|_| facts.is_cutover_active) {
+        return Err(frozen(&format!("change anything but `version` and `[run]` in {name}")));
     }
     let was_on_amqp = old.role == Role::Source;
     if was_on_amqp && new.bus().amqp.is_none() {

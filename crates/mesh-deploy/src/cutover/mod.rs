@@ -123,20 +123,23 @@ impl Cutover {
     }
 
     /// Closes NATS for events, and writes a NATS credential beside each RabbitMQ credential. It
-    /// does not wait for the modules to connect; `switch` does.
+    /// does not wait for the modules to connect; `switch` does. An adopted target first gets the
+    /// changes that it has missed, for which this waits for its owner.
     pub async fn arm(&self) -> Result<Status> {
         // The journal is locked only once a running `apply` or rotation has ended.
         let deadline = Deadline::start(&self.project);
         let journal = {
-            let _stores = Stores::lock(&self.project, "mesh cutover arm").await?;
+            let mut stores = Stores::lock(&self.project, "mesh cutover arm").await?;
             deadline.limit(Step::Controller, self.refuse_during_rollout()).await??;
+            let project = self.project.clone().with_timeout(deadline.remaining());
+            Box::pin(target::catch_up(&project, &mut stores)).await?;
             self.lock_journal(&deadline).await?
         };
         let session = self.open_on(Reach::Both, journal, deadline).await?;
         session.close(session.orchestrator.arm().await).await
     }
 
-    /// A cutover freezes the mesh files, so `apply` could not complete or revert the rollout.
+    /// A cutover freezes the permissions, so `apply` could not make the removals after the rollout.
     async fn refuse_during_rollout(&self) -> Result<()> {
         let releases = self.project.controller().status().await.unwrap_or_default().releases;
         if self.project.cutover_phase()?.is_active() {

@@ -7,10 +7,11 @@ use mesh_core::topology::StreamName;
 use mesh_cutover::Phase;
 use tokio::time::{sleep, timeout};
 
-use crate::broker::Nats;
+use crate::access::accounts::{self, Stores};
 use crate::broker::context::{Context, Role};
 use crate::broker::health::Inspection;
 use crate::broker::own::server;
+use crate::broker::{Nats, Owner, streams};
 use crate::deployment::Deployment;
 use crate::error::Result;
 use crate::project::Project;
@@ -39,6 +40,20 @@ pub(crate) async fn wait_for_controller(project: &Project, started: SystemTime) 
         }
     };
     timeout(project.timeout, wait).await.is_ok()
+}
+
+/// Gives an adopted target the accounts and the consumers that it has missed while it was down.
+pub(super) async fn catch_up(project: &Project, stores: &mut Stores) -> Result<()> {
+    let deployment = project.applied_deployment()?;
+    let Some(target) = deployment.brokers.target() else { return Ok(()) };
+    // `arm` reports a target that is still down.
+    if target.owner() == Owner::Mesh || !target.context().is_unused() || target.is_away().await {
+        return Ok(());
+    }
+    deployment.brokers.refuse_if_outdated().await?;
+    accounts::sync(&**target, stores).await?.activation.require_quorum()?;
+    streams::reconcile(&**target, Vec::new()).await?;
+    streams::record_seat(None, target.context()).await
 }
 
 /// Reports events that no module will handle, because they are on a target that should be idle.

@@ -245,7 +245,7 @@ impl MeshFiles {
         changed.map(|consumer| consumer.reference.to_string()).collect()
     }
 
-    /// Returns whether the files define the same mesh, apart from `[bus.events]`.
+    /// Returns whether the mesh files are equivalent, apart from `[bus.events]`.
     pub(crate) fn is_same_except_event_limits(&self, other: &Self) -> bool {
         let key = |file: &MeshFile| {
             let MeshFile {
@@ -262,8 +262,7 @@ impl MeshFiles {
             bus.events = self.file.bus.events;
             (nodes, builders, assignments, people, sdks, realms, bus, credentials)
         };
-        let has_same_manifests = self.sources.texts().skip(1).eq(other.sources.texts().skip(1));
-        has_same_manifests && key(&self.file) == key(&other.file)
+        key(&self.file) == key(&other.file)
     }
 
     /// Checks the files as `mesh check` does.

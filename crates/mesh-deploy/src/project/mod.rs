@@ -330,6 +330,19 @@ impl Project {
         self.applied_sources()?.map(Sources::parse).transpose().map_err(|_| self.invalid_snapshot())
     }
 
+    /// The error of an operation that needs the applied files.
+    pub(crate) fn not_applied(&self) -> Error {
+        if !self.default_credentials_dir().exists() {
+            return never_applied();
+        }
+        let hint = "run `mesh apply`, or for a federation without nodes, `mesh bus export` again";
+        Error::new(
+            ErrorKind::NotRunning,
+            "this directory has credentials, but no applied mesh",
+            hint,
+        )
+    }
+
     fn invalid_snapshot(&self) -> Error {
         let hint =
             "restore a backup, or remove the file to apply the mesh files without a comparison";

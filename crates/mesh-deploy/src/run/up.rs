@@ -16,7 +16,7 @@ use mesh_control::host::HostDir;
 use mesh_core::credential::ServerAddress;
 use mesh_core::identity::Principal;
 use mesh_core::name::{ModuleName, NodeName};
-use mesh_manifest::Isolation;
+use mesh_manifest::{AssignedModule, Isolation};
 use mesh_server::supervisor::{Command, LogSink, Shutdown, Supervisor};
 use mesh_transport_util::SystemClock;
 use serde::Serialize;
@@ -83,6 +83,15 @@ pub struct Ready {
     pub needs_apply: bool,
     /// A description of the cutover that is under way.
     pub cutover: Option<String>,
+    /// Whether a module runs as the owner of the state directory, and so can read every secret: the
+    /// local host starts it, or its credential is in that directory.
+    pub shares_user: bool,
+}
+
+impl Ready {
+    /// The remedy for [`shares_user`](Self::shares_user).
+    pub const SHARED_USER_HINT: &str =
+        "in production, run modules as another user, as docs/guides/systemd.md shows";
 }
 
 /// A mesh that is starting or running. Dropping this handle and its [`commands`](Self::commands)
@@ -507,6 +516,11 @@ fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {
     unmanaged.retain(
         |it| matches!(&it.principal, Principal::Module { module, .. } if !managed.contains(module)),
     );
+    let is_hosted_here = |it: &AssignedModule| {
+        it.manifest.run.is_some() && node.as_ref().is_some_and(|node| it.nodes.contains(node))
+    };
+    let shares_user = deployment.files.mesh().modules().any(is_hosted_here)
+        || unmanaged.iter().any(|it| it.file.starts_with(deployment.project.state_dir()));
     let url = |broker: &dyn Broker| broker.endpoint().map(|endpoint| endpoint.url.to_string());
     Ok(Ready {
         url: url(deployment.brokers.active()?)?,
@@ -517,5 +531,6 @@ fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {
         credentials: unmanaged.into_iter().map(|account| account.file).collect(),
         needs_apply: deployment.project.differs_from(&deployment.files),
         cutover: deployment.project.cutover_note(),
+        shares_user,
     })
 }

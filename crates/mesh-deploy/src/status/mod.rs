@@ -10,7 +10,9 @@ use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind, Severity};
 use mesh_control::controller::{
     self, ModuleStatus, NodeState, NodeStatus, ReleaseFailure, ReleaseStatus,
 };
-use mesh_control::messages::ModuleState;
+use mesh_control::messages::{MachineUser, ModuleState};
+use mesh_core::identity::Principal;
+use mesh_core::name::ModuleName;
 use mesh_core::time::Timestamp;
 use mesh_cutover::Phase;
 use mesh_manifest::Inspect;
@@ -29,6 +31,7 @@ use crate::cutover::target;
 use crate::deployment::Deployment;
 use crate::error::{ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
+use crate::run::up::Ready;
 
 /// The result of [`Project::status`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -152,6 +155,9 @@ impl Project {
             error.hint.extend(self.cutover_note().map(|note| format!("; {note}")));
             error
         })?;
+        for alarm in &mut bus.alarms {
+            alarm.name_publishers(|module| users_of(&deployment, module));
+        }
         if let Some(idle) = idle {
             // The operator needs this to restart the members of a target one at a time.
             let healthy = found.members.iter().filter(|member| member.healthy).count();
@@ -183,6 +189,11 @@ impl Project {
             ..bus.into()
         })
     }
+}
+
+fn users_of(deployment: &Deployment, module: &ModuleName) -> Vec<String> {
+    let instances = deployment.files.mesh().instances().filter(|it| it.module == *module);
+    instances.map(|it| Principal::from(it).amqp_user()).collect()
 }
 
 /// Checks that the state directory describes the mesh that the brokers have.
@@ -264,10 +275,26 @@ fn controller_alarms(status: &Result<controller::Status>) -> Vec<Alarm> {
             let own =
                 status.warnings.iter().map(|warning| Alarm::new(Kind::Controller, warning, hint));
             let releases = status.releases.iter().filter_map(release_alarm);
-            own.chain(releases).chain(status.nodes.iter().flat_map(node_alarms)).collect()
+            let nodes = status.nodes.iter().flat_map(node_alarms);
+            own.chain(releases).chain(nodes).chain(shared_user_alarm(&status.nodes)).collect()
         }
         Err(error) => vec![Alarm::new(Kind::Controller, &error.message, &error.hint)],
     }
+}
+
+/// Names the nodes whose modules run as this process's user, who owns the state directory.
+fn shared_user_alarm(nodes: &[NodeStatus]) -> Option<Alarm> {
+    let owner = MachineUser::current();
+    let is_exposed = |node: &&NodeStatus| {
+        let runs_modules = node.modules.iter().any(|module| module.is_managed);
+        runs_modules && node.user.as_ref().is_some_and(|user| user.can_read(&owner))
+    };
+    let names = Vec::from_iter(nodes.iter().filter(is_exposed).map(|node| node.name.as_str()));
+    (!names.is_empty()).then(|| {
+        let names = names.join(", ");
+        let message = format!("the modules on {names} run as a user that can read all of .mesh");
+        Alarm::new(Kind::Notice, message, Ready::SHARED_USER_HINT)
+    })
 }
 
 fn release_alarm(release: &ReleaseStatus) -> Option<Alarm> {

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use mesh_core::name::ModuleName;
 use mesh_core::port::Resource;
 use mesh_core::topology::StreamName;
 use serde::{Deserialize, Serialize};
@@ -110,6 +111,7 @@ pub(crate) enum Cause {
     EventLimit,
     DeadLetterLimit,
     Maintenance,
+    Publisher(ModuleName),
     UnusedConsumer,
     Missing,
     Drift,
@@ -181,6 +183,15 @@ impl Alarm {
     pub fn doubted_queue(&self) -> Option<&str> {
         let Some(Cause::NoDeadLetterArgument { consumer }) = &self.cause else { return None };
         Some(consumer)
+    }
+
+    /// If this alarm names the module that fills EVENTS, adds the command that locks out its `users`.
+    pub fn name_publishers(&mut self, users: impl FnOnce(&ModuleName) -> Vec<String>) {
+        let Some(Cause::Publisher(module)) = &self.cause else { return };
+        let users = users(module).join(" ");
+        if !users.is_empty() {
+            self.hint += &format!(", or lock it out with `mesh credential revoke {users}`");
+        }
     }
 
     pub(crate) fn drift(drift: &DriftReport) -> Self {

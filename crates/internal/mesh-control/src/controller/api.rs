@@ -8,7 +8,7 @@ use mesh_core::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::PortError;
-use crate::messages::{BuildOutcome, BuildRequest, Digest, ModuleState, SdkUsage};
+use crate::messages::{BuildOutcome, BuildRequest, Digest, MachineUser, ModuleState, SdkUsage};
 
 /// The reason why a request failed. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -149,6 +149,8 @@ pub struct NodeStatus {
     pub broker: Option<String>,
     /// The version of the host's `mesh`, from its last report.
     pub version: Option<String>,
+    /// The operating system's user that runs the host, from its last report.
+    pub user: Option<MachineUser>,
     /// The revision in the last report.
     pub applied: Option<DeclarationRevision>,
     /// The opaque text from the node's enrolment.

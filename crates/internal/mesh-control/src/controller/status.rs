@@ -134,6 +134,7 @@ fn node(state: &State, name: &NodeName, plan: &NodePlan, now: Now, access: Inspe
         last_seen_secs: last_seen.map(|seen| now.monotonic.saturating_sub(seen).as_secs()),
         broker: host.and_then(|host| host.broker.clone()),
         version: host.and_then(|host| host.report.as_ref()?.version.clone()),
+        user: host.and_then(|host| host.report.as_ref()?.user.clone()),
         applied: host.and_then(HostRecord::applied),
         tunnel: host.and_then(|host| host.tunnel.clone()),
         modules: modules.collect(),

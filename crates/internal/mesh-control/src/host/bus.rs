@@ -18,8 +18,8 @@ use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use super::dir::Declared;
 use super::{Host, HostDir, HostError, LastError, RETRY_DELAY, Status};
 use crate::messages::{
-    ASK_DECLARE, DeclarationResult, HEARTBEAT_INTERVAL, Heartbeat, MAX_BODY_BYTES, ModuleState,
-    Report, Signed,
+    ASK_DECLARE, DeclarationResult, HEARTBEAT_INTERVAL, Heartbeat, MAX_BODY_BYTES, MachineUser,
+    ModuleState, Report, Signed,
 };
 use crate::signed::Declaration;
 
@@ -191,6 +191,7 @@ impl Host {
         let mut report = Report {
             node: node.clone(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+            user: Some(MachineUser::current()),
             counter: counter.await?,
             applied: status.applied,
             result: status.result.unwrap_or(DeclarationResult::AlreadyApplied),

@@ -7,8 +7,6 @@ use std::{fmt, fs, io};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Kills its own process group when its standard input is closed.
-const WATCHDOG: &str = "trap '' HUP INT TERM; read _; kill -KILL 0";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A child in its own process group. The group is killed when the child exits, when this value is
@@ -53,13 +51,7 @@ impl Child {
     /// # Errors
     /// Fails if the command or `/bin/sh` cannot be started.
     pub fn spawn(mut command: Command) -> io::Result<Self> {
-        let watchdog = tokio::process::Command::new("/bin/sh")
-            .args(["-c", WATCHDOG])
-            .env_clear()
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0)
+        let watchdog = tokio::process::Command::from(mesh_transport_util::watchdog())
             .spawn()
             .map_err(|error| io::Error::other(format!("cannot start /bin/sh: {error}")))?;
         let group = pid(&watchdog).ok_or_else(|| io::Error::other("/bin/sh has exited"))?;

@@ -18,6 +18,7 @@ use mesh_core::time::Timestamp;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::remove_users::login_in;
 use self::remove_users::remove_users;
 use crate::conf::Conf;
 use crate::monitor::Monitor;

@@ -6,6 +6,14 @@ use mesh_core::name::UserName;
 
 use crate::conf::{Conf, Map, Node};
 
+/// Returns the user and the password hash in a line of a composed configuration, if it has them.
+#[must_use]
+pub fn login_in(line: &str) -> Option<(&str, &str)> {
+    let rest = line.trim_start().strip_prefix("{ user: \"")?;
+    let (user, rest) = rest.split_once("\", password: \"")?;
+    Some((user, rest.split_once('"')?.0))
+}
+
 /// Returns the configuration without `users`, and those of them that it contained.
 ///
 /// Lines are dropped based on the composer's layout. The result is then parsed and compared with
@@ -15,11 +23,7 @@ pub(super) fn remove_users(
     users: &BTreeSet<UserName>,
 ) -> Result<(String, BTreeSet<UserName>), String> {
     let text = str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    let user_in = |line: &str| {
-        let rest = line.trim_start().strip_prefix("{ user: \"")?;
-        let (name, _) = rest.split_once("\", password: \"")?;
-        users.get(name)
-    };
+    let user_in = |line| users.get(login_in(line)?.0);
     let mut output = String::new();
     let mut removed = BTreeSet::new();
     let mut dropped_lines = BTreeSet::new();

@@ -73,8 +73,8 @@ impl Reaper {
         Ok(Self { running, task })
     }
 
-    /// Spawns a child in its own process group, so that it does not receive the terminal's Ctrl-C.
-    /// It receives `drop_signal` when the [`Process`] is dropped.
+    /// Spawns a child, which receives `drop_signal` when the [`Process`] is dropped. Give it another
+    /// process group, so that it does not receive the terminal's Ctrl-C.
     pub(super) fn spawn(
         &self,
         command: &mut Command,
@@ -83,7 +83,7 @@ impl Reaper {
         // Hold the lock while spawning, so that a child that exits immediately is registered before
         // it can be reaped.
         let mut running = self.running.lock();
-        let child = command.process_group(0).spawn()?;
+        let child = command.spawn()?;
         let pid = Pid::from_child(&child);
         let (sender, status) = watch::channel(None);
         running.insert(pid, sender);
@@ -97,7 +97,7 @@ impl Reaper {
         limit: Duration,
     ) -> io::Result<(ExitStatus, String)> {
         let (reader, writer) = io::pipe()?;
-        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer);
+        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).process_group(0);
         let (_, mut process) = self.spawn(&mut command, Signal::KILL)?;
         // Closes this process's copies of the pipe's write end.
         drop(command);

@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Component, Path, PathBuf, absolute};
 use std::process::{ChildStderr, Command, Stdio};
 use std::sync::Arc;
@@ -148,8 +149,9 @@ pub(super) enum ReloadError {
 impl Server {
     /// Starts the server with `running.conf`.
     ///
-    /// The lock files are passed as the server's stdin and stdout, which it does not use. It
-    /// therefore keeps holding the locks even if the supervisor dies.
+    /// A watchdog kills the server if the supervisor dies, because no revocation could reach it any
+    /// more. The lock files are passed as the server's stdin and stdout, which it does not use, so it
+    /// holds the locks for exactly as long as it lives.
     pub(super) fn spawn(
         program: &Program,
         dir: &BusDir,
@@ -163,11 +165,17 @@ impl Server {
         command.arg("-c").arg(dir.running_file()).current_dir(dir.path()).stderr(Stdio::piped());
         command.stdin(server_lock).stdout(streams_lock.map_or_else(Stdio::null, Stdio::from));
         memory::set_limit(&mut command);
+        let mut watchdog = mesh_transport_util::watchdog().spawn()?;
+        command.process_group(watchdog.id().cast_signed());
         let (child, process) = reaper.spawn(&mut command, Signal::INT)?;
         let (state, log) = watch::channel(LogState::default());
         if let Some(stderr) = child.stderr {
             let thread = thread::Builder::new().name("nats-server-log".to_owned());
-            thread.spawn(move || forward_log(stderr, &sink, &state))?;
+            thread.spawn(move || {
+                forward_log(stderr, &sink, &state);
+                // The server has exited. This closes the watchdog's input, and reaps it.
+                drop(watchdog.wait());
+            })?;
         }
         Ok(Self { process, monitor, log })
     }

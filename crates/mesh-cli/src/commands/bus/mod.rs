@@ -25,12 +25,12 @@ pub(crate) struct Bus {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the broker's configuration to a file, without contacting the broker.
+    /// Write the broker's configuration to a file, without changing the broker.
     ///
     /// The file holds RabbitMQ's definitions, the accounts for an adopted server, or the
     /// nats-server.conf of a federation without nodes, with password hashes. It describes the mesh
-    /// files as last applied, or the current ones if they never were. Users that have no credential
-    /// yet get one.
+    /// files as last applied, or the current ones if they never were. For such a federation, it always
+    /// takes the current files. Users that have no credential yet get one.
     Export {
         /// The file to write, with mode 600.
         file: PathBuf,

@@ -1,6 +1,6 @@
 //! `mesh perm can-i`, `explain` and `who`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use clap::{Args, ValueEnum};
@@ -14,11 +14,13 @@ use mesh_policy::compose::{GrantSource, User};
 use mesh_policy::perm::{Action, ActionError, can};
 use serde::Serialize;
 
-use crate::args::MeshArgs;
+use crate::args::{MeshArgs, open_project};
 use crate::shell::snippet::{SourceNote, render_note};
 use crate::shell::style::{ERROR, FAINT, GOOD, STRONG};
 use crate::shell::{CommandOutput, Exit, Failure, Shell};
 use crate::view::permissions::{GrantInfo, describe_responses, write_manifest_errors};
+
+type LockedOut = BTreeMap<String, &'static str>;
 
 const CAN_I_HELP: &str = "\
 Exit codes:
@@ -29,7 +31,8 @@ Exit codes:
 /// Check whether a user may publish or subscribe, and show which line of the mesh files decides
 /// that.
 ///
-/// The result is computed from the mesh files, without a server or the secret store.
+/// The result is computed from the mesh files, without a server. If .mesh is here, it also follows the
+/// revocations that are recorded there.
 #[derive(Debug, Args)]
 #[command(after_help = CAN_I_HELP)]
 pub(super) struct CheckAccessArgs {
@@ -79,10 +82,21 @@ pub(super) fn check_access(args: &CheckAccessArgs, shell: &mut Shell) -> Result<
         (ActionKind::Subscribe, Some(event)) => Check::consume(&loaded, user, event),
         _ => Check::new(&loaded, user, &action),
     };
+    let check = check.unless_locked_out(&locked_out(&args.mesh, shell)?);
     let exit = if check.allowed { Exit::Success } else { Exit::Failed };
     shell
         .print(&Checks { checks: vec![check], invalid_manifests: loaded.manifest_errors() })
         .map(|()| exit)
+}
+
+/// Returns the state of each user that the state directory shows as revoked or deactivated.
+fn locked_out(mesh: &MeshArgs, shell: &mut Shell) -> Result<LockedOut, Failure> {
+    let files = mesh.read()?;
+    let users = open_project(mesh.path()?).and_then(|project| project.locked_out(files));
+    Ok(users.unwrap_or_else(|error| {
+        shell.print_note(&format!("the result ignores revocations: {error}"));
+        LockedOut::new()
+    }))
 }
 
 /// List a user's permissions and where each is defined.
@@ -98,6 +112,7 @@ pub(super) struct Explain {
 pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure> {
     let loaded = args.mesh.read()?;
     let user = loaded.user(&args.user)?;
+    let locked_out = locked_out(&args.mesh, shell)?.remove(&user.display_name());
     shell.print(&Permissions {
         user: &user.display_name(),
         account: format!(
@@ -108,6 +123,7 @@ pub(super) fn explain(args: &Explain, shell: &mut Shell) -> Result<Exit, Failure
         source: user.location().map(ToString::to_string),
         grants: user.grants().iter().map(GrantInfo::new).collect(),
         responses: user.responses().map(describe_responses),
+        locked_out,
         invalid_manifests: loaded.manifest_errors(),
     })?;
     Ok(Exit::Success)
@@ -127,8 +143,10 @@ pub(super) fn list_users(args: &ListUsersArgs, shell: &mut Shell) -> Result<Exit
     let loaded = args.mesh.read()?;
     let target = Target::resolve(&loaded, &args.subject)?;
     let filter = Filter::new(target.subject.as_str()).map_err(ActionError::Subject)?;
+    let locked_out = locked_out(&args.mesh, shell)?;
     let mut checks = Vec::new();
-    for user in loaded.composition().users() {
+    let users = loaded.composition().users().iter();
+    for user in users.filter(|user| !locked_out.contains_key(&user.display_name())) {
         let consume = target.event.as_ref().map(|event| Check::consume(&loaded, user, event));
         checks.extend(consume.filter(|check| check.allowed));
         let permissions = user.permissions();
@@ -240,6 +258,13 @@ struct Check {
 }
 
 impl Check {
+    fn unless_locked_out(self, users: &LockedOut) -> Self {
+        let Some(&decision) = users.get(&self.user) else { return self };
+        let note = "its credential does not work; see `mesh credential list`".to_owned();
+        let details = vec![format!("{FAINT}note{FAINT:#}: {note}")];
+        Self { allowed: false, decision, notes: vec![note], details, ..self }
+    }
+
     /// Checks whether the user's consumer receives an event.
     fn consume(files: &MeshFiles, user: &User, (emitter, event): &(ModuleName, EventName)) -> Self {
         let module = match user.principal() {
@@ -338,6 +363,9 @@ struct Permissions<'a> {
     grants: Vec<GrantInfo>,
     /// The `allow_responses` limit.
     responses: Option<String>,
+    /// `revoked` or `deactivated`, if the user cannot log in.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locked_out: Option<&'static str>,
     invalid_manifests: Vec<String>,
 }
 
@@ -353,6 +381,9 @@ impl fmt::Display for Permissions<'_> {
             "{STRONG}{}{STRONG:#} in account {} {FAINT}({source}){FAINT:#}",
             self.user, self.account
         )?;
+        if let Some(state) = self.locked_out {
+            writeln!(f, "{ERROR}{state}{ERROR:#}: it cannot log in, so none of this applies")?;
+        }
         for direction in ["publish", "subscribe"] {
             writeln!(f, "\n{direction}")?;
             for grant in self.grants.iter().filter(|grant| grant.direction == direction) {

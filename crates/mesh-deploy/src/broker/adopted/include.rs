@@ -22,11 +22,11 @@ use mesh_transport_nats::NatsProbe;
 use super::probe::{self, AdoptedClients, ClientKey};
 use super::{Adopted, Progress, restore_file};
 use crate::broker::activation::Activation;
-use crate::broker::config::Config;
+use crate::broker::config::{self, Config};
 use crate::broker::context::{Account, Context};
 use crate::broker::health::{Inspection, Traffic};
 use crate::broker::history::{OUTDATED_HINT, outdated};
-use crate::broker::interface::{Action, Broker, Changed, Owner, Review};
+use crate::broker::interface::{Action, Broker, Changed, Loaded, Owner, Review};
 use crate::broker::issued;
 use crate::error::{Error, Result};
 
@@ -97,7 +97,7 @@ impl Broker for Included {
     async fn prepare(&self, action: Action<'_>) -> Result<()> {
         match action {
             Action::Restore(_, store) | Action::ReplaceSecrets(_, store) => {
-                self.plan(None, store).await.map(drop)
+                self.plan(Some(self.context()), store).await.map(drop)
             }
             Action::RunHost => self.0.check_hosts().await,
             Action::Change
@@ -108,7 +108,10 @@ impl Broker for Included {
         }
     }
 
-    async fn plan(&self, _: Option<&Context>, store: &SecretStore) -> Result<Review> {
+    async fn plan(&self, old: Option<&Context>, store: &SecretStore) -> Result<Review> {
+        if self.0.stays_away(old).await {
+            return Ok(Review::default());
+        }
         let mut preflight = self.0.preflight(self.has_written_file(store)?).await?;
         if let Some(snapshot) = &preflight.snapshot {
             preflight.findings.extend(self.check_snapshot(snapshot));
@@ -130,7 +133,9 @@ impl Broker for Included {
     async fn sync_accounts(&self, store: &SecretStore, _: &Changed) -> Result<Activation> {
         issued::refresh(self.context(), &self.endpoint()?)?;
         let activation = self.send_and_confirm(store, &[]).await?;
-        if let Progress::Waiting(_) = self.import_progress().await? {
+        if !self.0.is_away().await
+            && let Progress::Waiting(_) = self.import_progress().await?
+        {
             // Only another reload activates the imports of an account that a reload has created.
             let config = Config::new(self.context(), store, &[])?;
             self.0.save(&self.revision(&config, self.generation()?.saturating_add(1))?.render())?;
@@ -148,6 +153,9 @@ impl Broker for Included {
         let can_roll_back = !staged.is_empty() && !self.is_unreserved()?;
         let old = can_roll_back.then(|| self.export(store)).transpose()?;
         let config = Config::new(self.context(), store, staged)?;
+        if self.0.is_away().await {
+            return self.write(&config, store).map(|()| self.0.defer());
+        }
         self.0.or_roll_back(old, self.write_and_wait(&config, store)).await
     }
 
@@ -166,6 +174,11 @@ impl Broker for Included {
         _: &BTreeSet<UserName>,
     ) -> Result<Activation> {
         self.send_and_confirm(store, &[]).await
+    }
+
+    async fn loaded_accounts(&self) -> Result<Loaded> {
+        self.progress().await?.require_done()?;
+        Ok(config::accounts_in(&self.0.file.read()?))
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {

@@ -22,7 +22,7 @@ use crate::broker::activation::Activation;
 use crate::broker::config::Config;
 use crate::broker::context::{Account, Context, display_name};
 use crate::broker::health::{Inspection, Scope, Traffic};
-use crate::broker::interface::{Action, Broker, Changed, Owner, Review, no_tokens};
+use crate::broker::interface::{Action, Broker, Changed, Loaded, Owner, Review, no_tokens};
 use crate::broker::issued;
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::now;
@@ -54,7 +54,7 @@ impl Broker for Jwt {
     async fn prepare(&self, action: Action<'_>) -> Result<()> {
         match action {
             Action::Restore(_, store) | Action::ReplaceSecrets(_, store) => {
-                self.plan(None, store).await.map(drop)
+                self.plan(Some(self.context()), store).await.map(drop)
             }
             // Each token is a new user, which only the owner can issue.
             Action::IssueToken(node) => Err(no_tokens("JWT accounts", node)),
@@ -64,7 +64,10 @@ impl Broker for Jwt {
     }
 
     /// The owner decides where the users go, so only the server's limits can be checked.
-    async fn plan(&self, _: Option<&Context>, _: &SecretStore) -> Result<Review> {
+    async fn plan(&self, old: Option<&Context>, _: &SecretStore) -> Result<Review> {
+        if self.0.stays_away(old).await {
+            return Ok(Review::default());
+        }
         let mut preflight = self.0.preflight(self.read_claims()?.is_some()).await?;
         if let Some(snapshot) = &preflight.snapshot {
             preflight.findings.extend(adoption::check_limits(snapshot, self.0.requirements()));
@@ -76,6 +79,9 @@ impl Broker for Jwt {
     async fn sync_accounts(&self, store: &SecretStore, changed: &Changed) -> Result<Activation> {
         issued::refresh(self.context(), &self.endpoint()?)?;
         let activation = self.send_and_confirm(store, &[]).await?;
+        if self.0.is_away().await {
+            return Ok(activation);
+        }
         self.require_creds(store, &changed.deactivated)?;
         if let Progress::Waiting(_) = self.import_progress().await? {
             self.0.wait_for_owner(|| self.import_progress()).await?;
@@ -91,6 +97,9 @@ impl Broker for Jwt {
         let old = (!staged.is_empty()).then(|| self.export(store)).transpose()?;
         let publication = async {
             self.0.save(&self.render(store, staged)?)?;
+            if self.0.is_away().await {
+                return Ok(self.0.defer());
+            }
             let activation = self.0.wait_for_owner(|| self.progress()).await?;
             self.0.record_installation().map(|()| activation)
         };
@@ -116,6 +125,25 @@ impl Broker for Jwt {
             activation.merge(Activation::Unverified(vec![format!("{message}; {hint}")]));
         }
         Ok(activation)
+    }
+
+    /// The logins stand in for the passwords, which are not used. A user without a `.creds` file on
+    /// this machine cannot be tried, and so may be admitted.
+    async fn loaded_accounts(&self) -> Result<Loaded> {
+        self.progress().await?.require_done()?;
+        let Some(export) = self.read_claims()? else { return Ok(Loaded::new()) };
+        let admitted = BTreeSet::from_iter(export.users.iter().map(|user| &user.creds));
+        let mut loaded = Loaded::new();
+        for Account { name, login, .. } in self.context().accounts() {
+            let creds = self.0.creds_file(&name).unwrap_or_default();
+            if !can_test(&creds) {
+                loaded.insert(login.to_string(), String::new());
+            } else if admitted.contains(&creds) {
+                let hash = self.context().secret(login.as_str())?.map(|it| it.verifier);
+                loaded.extend(hash.map(|hash| (login.to_string(), hash.as_str().to_owned())));
+            }
+        }
+        Ok(loaded)
     }
 
     fn export(&self, store: &SecretStore) -> Result<String> {

@@ -152,6 +152,27 @@ impl Adopted {
         result
     }
 
+    /// Returns whether this is the target of a future cutover, and does not answer. Nobody uses its
+    /// credentials yet, so changes need not wait for it, and `arm` brings it up to date. That does not
+    /// hold for the gateways of realms, which use it from the start.
+    pub(super) async fn is_away(&self) -> bool {
+        let is_dispensable = self.context.is_unused() && !self.context.files.has_realms();
+        is_dispensable && self.greeting().await.is_err()
+    }
+
+    /// Like [`is_away`](Self::is_away), for a plan. A new server or a new address must answer.
+    async fn stays_away(&self, old: Option<&Context>) -> bool {
+        old.is_some_and(|old| old.bus().adopted == self.context.bus().adopted)
+            && self.is_away().await
+    }
+
+    /// Ends a change that has reached only the file of a server that [is away](Self::is_away).
+    fn defer(&self) -> Activation {
+        let note = "the cutover's target does not answer; `mesh cutover arm` brings it up to date";
+        self.context.project.note(note);
+        Activation::Live
+    }
+
     /// Lists what no client can check on a cluster.
     pub(super) async fn unverified(&self) -> Result<Vec<String>> {
         let mut parts = Vec::new();
@@ -269,6 +290,12 @@ impl Adopted {
 }
 
 impl Progress {
+    /// Fails unless every member has the accounts.
+    fn require_done(self) -> Result<()> {
+        let alarm = self.alarm(AlarmKind::Server);
+        alarm.map_or(Ok(()), |it| Err(Error::unavailable(it.message, it.hint)))
+    }
+
     /// `outage` is the kind of alarm for what stops events, or soon may.
     fn alarm(self, outage: AlarmKind) -> Option<Alarm> {
         match self {

@@ -63,13 +63,21 @@ impl Adopted {
         let mut anonymous: Endpoint = endpoint.url.to_string().parse().map_err(failed)?;
         anonymous.servers.extend(endpoint.servers.into_iter().skip(1));
         let tls = mesh_transport_nats::Tls::new((&endpoint.trust).into());
-        NatsProbe::greet(&anonymous.with_tls(tls)).await.map_err(failed)
+        NatsProbe::greet(&anonymous.with_tls(tls)).await.map_err(|error| {
+            let mut error = failed(error);
+            if self.context.role == Role::Target {
+                error.hint += "; if this target is gone, roll back any cutover, remove the target \
+                    from the mesh file, and run `mesh apply`";
+            }
+            error
+        })
     }
 
     /// Returns whether the mesh has created its streams, and the server admits its controller.
     pub(in crate::broker) async fn is_running(&self) -> Result<bool> {
         let controller = self.context.controller_credential();
-        Ok(self.context.has_streams() && self.log_in_with(&controller).await?.is_some())
+        let may_run = self.context.has_streams() && !self.is_away().await;
+        Ok(may_run && self.log_in_with(&controller).await?.is_some())
     }
 
     /// Returns a credential's secret with the mesh file's address, or `None` if there is no secret.

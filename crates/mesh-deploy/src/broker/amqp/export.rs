@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::Amqp;
 use crate::broker::context::{Account, Context};
+use crate::broker::interface::Loaded;
 use crate::error::Result;
 
 /// The policy whose pattern holds the ID of the latest change. Unlike a global parameter, a policy
@@ -59,7 +60,7 @@ impl Export {
         policy["pattern"].as_str()?.strip_prefix(CHANGE_PATTERN)
     }
 
-    pub(super) fn has_access(&self, login: &str) -> bool {
+    pub(crate) fn has_access(&self, login: &str) -> bool {
         self.rows("permissions").any(|row| row["user"] == login)
     }
 
@@ -125,6 +126,20 @@ impl Export {
     pub(crate) fn admits(&self, login: &str, store: &SecretStore) -> bool {
         self.has_access(login)
             && self.hash(login).is_some_and(|it| store.active(login) == Some(&it))
+    }
+
+    /// Returns the users that have access to the virtual host.
+    pub(super) fn accounts(&self) -> Loaded {
+        let logins =
+            BTreeSet::from_iter(self.rows("permissions").filter_map(|it| it["user"].as_str()));
+        let users = self.json["users"].as_array().into_iter().flatten().filter_map(|user| {
+            let login = logins.get(user["name"].as_str()?)?;
+            Some((
+                (*login).to_owned(),
+                user["password_hash"].as_str().unwrap_or_default().to_owned(),
+            ))
+        });
+        users.collect()
     }
 
     /// Returns the user's password hash, if it is of the kind that the secret store holds.

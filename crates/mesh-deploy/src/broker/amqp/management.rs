@@ -228,7 +228,7 @@ impl<'a> Management<'a> {
                 continue;
             }
             let is_needed = !account.is_optional() || store.active(login).is_some();
-            let takeover = self.takeover(&account, export).await;
+            let takeover = self.takeover(&account, export, store).await;
             if !matches!(takeover, Ok(Some(_))) && self.may_reset(login, export) {
                 continue;
             }
@@ -244,8 +244,14 @@ impl<'a> Management<'a> {
         Ok(takeovers)
     }
 
-    async fn takeover(&self, account: &Account, export: &Export) -> Result<Option<Takeover>> {
+    async fn takeover(
+        &self,
+        account: &Account,
+        export: &Export,
+        store: &SecretStore,
+    ) -> Result<Option<Takeover>> {
         let login = account.login.as_str();
+        let is_managed = store.active(login).is_some() && !export.is_shared(login);
         if !export.has_access(login) {
             return Ok(None);
         }
@@ -278,6 +284,11 @@ impl<'a> Management<'a> {
                         Method::Rabbit.hash(login.password().expose()).map_err(StoreError::from)?,
                     );
                 }
+            }
+            // This would revive an old password that a restore of the broker has brought back.
+            None if account.is_optional() && is_managed => {
+                let message = format!("the broker has another password for {login}");
+                return Err(Error::refused(message, "rotate or revoke that credential first"));
             }
             None if account.is_optional() => {}
             None => return Ok(None),

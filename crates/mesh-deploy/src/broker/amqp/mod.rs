@@ -32,7 +32,7 @@ use super::activation::Activation;
 use super::config::{self, Config};
 use super::context::{Account, Context};
 use super::health::{Inspection, Traffic};
-use super::interface::{Action, Broker, Changed, Owner, Review, no_tokens};
+use super::interface::{Action, Broker, Changed, Loaded, Owner, Review, no_tokens};
 use super::issued;
 use crate::error::{Error, Result};
 
@@ -81,10 +81,9 @@ impl Broker for Amqp {
         }
     }
 
-    /// During a cutover, `apply` leaves the broker alone.
     async fn plan(&self, old: Option<&Context>, store: &SecretStore) -> Result<Review> {
         if self.context.project.cutover_phase()?.is_active() {
-            return Ok(Review::default());
+            return plan::during_cutover(self, store).await;
         }
         plan::compare(old.cloned().and_then(Self::new).as_ref(), self, store).await
     }
@@ -124,6 +123,10 @@ impl Broker for Amqp {
         self.management()?.remove_users(users).await
     }
 
+    async fn loaded_accounts(&self) -> Result<Loaded> {
+        Ok(self.management()?.export().await?.accounts())
+    }
+
     fn export(&self, store: &SecretStore) -> Result<String> {
         let definitions = Config::new(&self.context, store, &[])?.amqp_definitions(self.vhost())?;
         // An import that stops at such a pattern would leave its user without topic permissions.
@@ -159,15 +162,15 @@ impl Amqp {
         Management::new(self)
     }
 
-    /// Lets a restored directory override the broker's latest change, but no later one. Returns what
-    /// the broker has, or `None` if it does not answer.
-    pub(crate) async fn override_latest_change(&self) -> Result<Option<Export>> {
-        let Ok(management) = self.management() else { return Ok(None) };
-        let Ok(export) = management.export().await else { return Ok(None) };
-        if let Some(id) = export.latest_change() {
-            management.history().record(id)?;
-        }
-        Ok(Some(export))
+    /// Returns what the broker has, or `None` if it does not answer.
+    pub(crate) async fn observe(&self) -> Option<Export> {
+        self.management().ok()?.export().await.ok()
+    }
+
+    /// Lets a restored directory override the change that `export` shows, but no later one.
+    pub(crate) fn override_change(&self, export: &Export) -> Result<()> {
+        let Some(id) = export.latest_change() else { return Ok(()) };
+        Ok(self.management()?.history().record(id)?)
     }
 
     /// Returns the queues, bindings and permissions of all users, with placeholders as hashes.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use mesh_core::port::Connection;
+use mesh_cutover::Phase;
 use mesh_policy::compose::rabbit::Definitions;
 use mesh_secrets::SecretStore;
 
@@ -56,6 +57,22 @@ pub(super) async fn compare(old: Option<&Amqp>, new: &Amqp, store: &SecretStore)
     }
     changes.extend(queue_changes?);
     Ok(Review { changes, notes })
+}
+
+/// During a cutover, `apply` leaves the broker alone, except that it gives it the secrets of a restore.
+pub(super) async fn during_cutover(amqp: &Amqp, store: &SecretStore) -> Result<Review> {
+    let project = &amqp.context.project;
+    if !project.is_restored() || project.cutover_phase()? == Phase::Finishing {
+        return Ok(Review::default());
+    }
+    let management = amqp.management()?;
+    let export = management.export().await?;
+    management.confirm_current(&export)?;
+    let missing = export.missing_users(&amqp.context, store).into_iter();
+    Ok(Review {
+        changes: missing.map(|user| Change::Recreate { user }).collect(),
+        notes: Vec::new(),
+    })
 }
 
 /// Names the users whose connections the broker will close.

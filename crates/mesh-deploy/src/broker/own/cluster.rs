@@ -16,11 +16,10 @@ use tokio::time::sleep;
 
 use super::RELOAD_GRACE;
 use crate::broker::activation::Activation;
-use crate::broker::config::Config;
 use crate::broker::context::{Account, Context};
 use crate::broker::health::{Inspection, Member, Traffic, disk_alarm, nats_alarms};
 use crate::broker::history::{OUTDATED_HINT, outdated};
-use crate::broker::interface::{Action, Broker, Changed, Owner, Review};
+use crate::broker::interface::{Action, Broker, Changed, Loaded, Owner, Review};
 use crate::broker::{issued, own};
 use crate::error::{Error, ErrorKind, Result};
 use crate::event::{Event, MemberDir};
@@ -115,8 +114,15 @@ impl Broker for OwnCluster {
         Ok(if self.0.is_unused() { self.unless_unstarted(activation) } else { activation })
     }
 
+    async fn loaded_accounts(&self) -> Result<Loaded> {
+        match self.open()?.status().await.iter().find(|member| !member.is_confirmed()) {
+            Some(member) => Err(Error::unavailable(member, "see `mesh status`")),
+            None => own::composed_accounts(&self.0),
+        }
+    }
+
     fn export(&self, store: &SecretStore) -> Result<String> {
-        Config::new(&self.0, store, &[])?.nats_server()
+        own::render(&self.0, store, &[])
     }
 
     /// The members of an idle target are inspected too, so that they can be restarted one at a time.

@@ -14,6 +14,7 @@ use mesh_core::credential::{Fingerprint, ServerAddress};
 use mesh_core::name::UserName;
 use mesh_core::port;
 use mesh_manifest::{Bus, Isolation};
+use mesh_policy::compose::ServerOverrides;
 use mesh_secrets::digest::Digest;
 use mesh_secrets::{Overwrite, SecretStore, read_credential};
 use mesh_server::adoption::{ManagedAccounts, check_idle};
@@ -23,14 +24,14 @@ use mesh_transport_nats::{Endpoint, NatsProbe, Tls, Trust};
 use tokio::time::timeout;
 
 use super::activation::Activation;
-use super::config::Config;
-use super::context::Context;
+use super::config::{self, Config};
+use super::context::{Context, Role};
 use super::health::ConnectionLimit;
-use super::interface::Review;
+use super::interface::{Loaded, Review};
 use super::{issued, tls};
 use crate::connect::local_address;
 use crate::error::{Error, ErrorKind, Result};
-use crate::project::{BrokerKind, Project};
+use crate::project::{BrokerKind, Project, remove};
 
 /// An address that is silent for this long has no server. It may be one that drops packets until
 /// this directory's server has started.
@@ -94,11 +95,40 @@ fn prepare_dir(context: &Context) -> Result<()> {
     Ok(dir.check_writable()?)
 }
 
+/// Returns the server's configuration. An exported one can be started in any directory.
+fn render(context: &Context, store: &SecretStore, staged: &[UserName]) -> Result<String> {
+    let mut overrides = ServerOverrides::default();
+    if is_exported(context) {
+        let dir = context.project.bus_dir().path().to_owned();
+        let dir = std::path::absolute(&dir).map_err(Error::io(&dir))?;
+        let resolve = |file: &str| dir.join(file).to_string_lossy().into_owned();
+        let tls = &context.bus().tls;
+        overrides.tls = Some((resolve(tls.cert.as_str()), resolve(tls.key.as_str())));
+    }
+    Config::new(context, store, staged)?.nats_server(&overrides)
+}
+
+/// Returns the accounts in the configuration that was last written.
+fn composed_accounts(context: &Context) -> Result<Loaded> {
+    let composed = context.project.bus_dir().read()?.unwrap_or_default();
+    Ok(config::accounts_in(&String::from_utf8_lossy(&composed)))
+}
+
+/// Keeps a server from starting with the secrets in a backup's configuration, if they differ from
+/// those in `store`. Unlike [`write()`], it leaves the directories of a cluster's members alone.
+pub(crate) fn replace_restored_config(context: &Context, store: &SecretStore) -> Result<()> {
+    let dir = context.project.bus_dir();
+    if dir.composed_file().exists() && dir.write(&render(context, store, &[])?)? {
+        remove(&dir.running_file())?;
+    }
+    Ok(())
+}
+
 /// Writes the configuration, and returns its digest. The users in `changed` have a new secret, or one
 /// that a rotation has staged.
 fn write(context: &Context, store: &SecretStore, changed: &[UserName]) -> Result<Digest> {
     let dir = context.project.bus_dir();
-    let text = Config::new(context, store, changed)?.nats_server()?;
+    let text = render(context, store, changed)?;
     if dir.read().ok().flatten().as_deref() != Some(text.as_bytes()) {
         cluster::record_change(&context.project)?;
     }
@@ -154,8 +184,7 @@ async fn check_no_other_server(project: &Project) -> Result<()> {
         return Ok(());
     };
     let message = format!("the revocation is recorded here, but is not confirmed: {server}");
-    let hint = "repeat this command in the directory of `mesh up`; the server of a federation \
-        needs a new `mesh bus export` and a reload, which mesh cannot confirm";
+    let hint = "repeat this command in the directory of `mesh up`";
     Err(Error::unavailable(message, hint))
 }
 
@@ -163,6 +192,12 @@ async fn check_no_other_server(project: &Project) -> Result<()> {
 /// allows that, because it has just the accounts of realms, and needs no streams.
 fn may_be_exported(context: &Context) -> bool {
     context.files.file().nodes.is_empty()
+}
+
+/// Returns whether the single server is taken to run from an export, because `mesh up` never has.
+fn is_exported(context: &Context) -> bool {
+    let is_single = context.role == Role::Sole && context.bus().servers.is_empty();
+    is_single && may_be_exported(context) && !context.has_streams()
 }
 
 fn check_export(context: &Context) -> Result<()> {

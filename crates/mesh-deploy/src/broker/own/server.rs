@@ -8,6 +8,7 @@ use mesh_admin::genesis::{self, Alarm, AlarmKind as Kind};
 use mesh_core::name::UserName;
 use mesh_secrets::digest::Digest;
 use mesh_secrets::{Endpoint, SecretStore};
+use mesh_server::conf::Conf;
 use mesh_server::dir::{BusDir, FileError, Outcome, ReloadReport, ReloadStatus};
 use mesh_server::monitor::{Disk, Monitor, Varz};
 use mesh_server::supervisor::StartError;
@@ -15,10 +16,9 @@ use tokio::task::spawn_blocking;
 
 use super::{RELOAD_GRACE, Unsupervised};
 use crate::broker::activation::Activation;
-use crate::broker::config::Config;
 use crate::broker::context::{Account, Context};
 use crate::broker::health::{Inspection, Server, Traffic, disk_alarm, nats_alarms};
-use crate::broker::interface::{Action, Broker, Changed, Owner, Review};
+use crate::broker::interface::{Action, Broker, Changed, Loaded, Owner, Review};
 use crate::broker::{issued, own};
 use crate::error::{Error, ErrorKind, Result};
 use crate::project::Project;
@@ -79,7 +79,10 @@ impl Broker for OwnServer {
         staged: &[UserName],
     ) -> Result<Activation> {
         let file = own::write(&self.0, store, staged)?;
-        Ok(own::unless_unused(&self.0, wait_for_reload(&self.0.project, file).await?))
+        Ok(match wait_for_reload(&self.0.project, file).await? {
+            Activation::NoServer if self.is_exported() => self.export_activation().await,
+            activation => own::unless_unused(&self.0, activation),
+        })
     }
 
     async fn send_accounts(&self, store: &SecretStore) -> Result<()> {
@@ -93,14 +96,36 @@ impl Broker for OwnServer {
 
     async fn remove_users(
         &self,
-        _: &SecretStore,
+        store: &SecretStore,
         users: &BTreeSet<UserName>,
     ) -> Result<Activation> {
+        if self.is_exported() {
+            return self.send_and_confirm(store, &[]).await;
+        }
         Ok(own::unless_unused(&self.0, own::remove_users(&self.0.project, users).await?))
     }
 
+    async fn loaded_accounts(&self) -> Result<Loaded> {
+        if self.is_exported() && !self.dir().is_supervised()? {
+            if self.export_activation().await != Activation::Live {
+                let monitor = self.0.bus().monitor;
+                let message = format!("no server at {monitor} runs with the latest accounts");
+                return Err(Error::unavailable(message, Activation::EXPORT_HINT));
+            }
+        } else {
+            let mut alarms = Vec::new();
+            // The last alarm is the one about the configuration.
+            if self.inspect(&mut alarms).await?.live != Some(true)
+                && let Some(Alarm { message, hint, .. }) = alarms.pop()
+            {
+                return Err(Error::unavailable(message, hint));
+            }
+        }
+        own::composed_accounts(&self.0)
+    }
+
     fn export(&self, store: &SecretStore) -> Result<String> {
-        Config::new(&self.0, store, &[])?.nats_server()
+        own::render(&self.0, store, &[])
     }
 
     async fn inspect_servers(&self, traffic: Traffic, inspection: &mut Inspection) -> Result<()> {
@@ -123,6 +148,21 @@ impl Broker for OwnServer {
 impl OwnServer {
     fn dir(&self) -> BusDir {
         self.0.project.bus_dir()
+    }
+
+    pub(crate) fn is_exported(&self) -> bool {
+        own::is_exported(&self.0)
+    }
+
+    /// Asks the monitoring port whether the operator's server has loaded the composed configuration.
+    async fn export_activation(&self) -> Activation {
+        let composed = self.dir().read().ok().flatten().unwrap_or_default();
+        let digest = Conf::parse(&String::from_utf8_lossy(&composed)).map(|it| it.digest());
+        let loaded = Monitor::new(self.0.bus().monitor).varz().await.map(|it| it.config_digest);
+        match (digest, loaded) {
+            (Ok(digest), Ok(Some(loaded))) if digest == loaded => Activation::Live,
+            _ => Activation::NeedsExport,
+        }
     }
 
     pub(in crate::broker) fn monitors(&self) -> Vec<Monitor> {

@@ -59,6 +59,19 @@ impl MeshFiles {
         changes
     }
 
+    /// Returns the name of a manifest that differs from `old`'s in more than its release.
+    pub(crate) fn changed_manifest(&self, old: &Self) -> Option<&str> {
+        let without_release = |text: &str| {
+            let mut table = text.parse::<toml::Table>().unwrap_or_default();
+            table.retain(|key, _| !["version", "run"].contains(&key));
+            table
+        };
+        let mut pairs = self.sources.manifests.iter().zip(&old.sources.manifests);
+        let changed =
+            pairs.find(|((_, new), (_, old))| without_release(new) != without_release(old));
+        changed.map(|((name, _), _)| name.as_str())
+    }
+
     /// Returns the position of a module's manifest in the sources of valid files.
     fn position(&self, module: &ModuleName) -> Option<usize> {
         self.file().assignments.iter().position(|assignment| assignment.module == *module)
@@ -89,13 +102,6 @@ fn release(
 pub(crate) fn resolve(project: &Project, files: &mut MeshFiles) -> Result<Vec<String>> {
     let applied = project.applied_sources()?.unwrap_or_default();
     let old = &applied.releases;
-    // A cutover freezes the releases. If they are lost, an empty set would stop every module.
-    let is_frozen = project.cutover_phase()?.is_active() && project.applied_file().exists();
-    if is_frozen {
-        files.sources.releases = applied.releases;
-        files.sources.secret_sources = applied.secret_sources;
-        return Ok(Vec::new());
-    }
     let applied_file = MeshFile::parse(&applied.mesh.0, &applied.mesh.1).ok();
     let private_dirs = &credential_dirs(project, applied_file.iter().chain([files.file()]));
 

@@ -80,8 +80,8 @@ async fn control_on_amqp(deployment: &Deployment, set_ready: impl Fn(bool)) -> R
     }
 }
 
-/// Awaits a step that needs NATS. During a rollback, the controller meanwhile runs on RabbitMQ
-/// alone, because the hosts must learn of `rollback --unordered`.
+/// Awaits a step that needs NATS. Before a cutover and during a rollback, the controller meanwhile
+/// runs on RabbitMQ alone, because the hosts must get new secrets, or learn of `rollback --unordered`.
 async fn wait_for_target<T>(
     deployment: &Deployment,
     step: impl Future<Output = Result<T>>,
@@ -89,7 +89,10 @@ async fn wait_for_target<T>(
     let on_source = async {
         loop {
             tokio::time::sleep(CONNECT_GRACE).await;
-            if deployment.project.cutover_phase()? == Phase::RollingBack {
+            let phase = deployment.project.cutover_phase()?;
+            if deployment.brokers.amqp().is_some()
+                && matches!(phase, Phase::Idle | Phase::RollingBack)
+            {
                 let amqp = link(deployment, BrokerKind::Amqp).await?;
                 return control(&deployment.project, amqp, None).await;
             }

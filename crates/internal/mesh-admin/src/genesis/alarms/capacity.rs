@@ -1,22 +1,30 @@
 //! The alarms about streams that are near a limit, and about whatever prevents trimming.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mesh_core::port::{AckFloor, Connection, LogAdministration, Resource, TransportError};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use mesh_core::name::EventName;
+use mesh_core::port::{
+    AckFloor, Connection, LogAdministration, Position, Resource, TransportError,
+};
 use mesh_core::subject::Subject;
+use mesh_core::topology::MeshSubject;
 use mesh_core::topology::{EventLimits, StreamName, Topology};
 
 use super::progress::{PAUSED_HINT, subscriber};
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind, Cause, display_name};
 use crate::genesis::floors::{Floors, Log, oldest_unsettled};
-use crate::genesis::resources::{ConsumerStatus, StreamStatus, percent};
+use crate::genesis::resources::{CONCURRENT_REQUESTS, ConsumerStatus, StreamStatus, percent};
 use crate::genesis::run::Genesis;
 
 /// The share of a limit, in percent, at which an alarm is raised.
 pub(crate) const ALARM_PERCENT: u64 = 80;
 /// The number of stored events from which their average size is trusted.
 const MIN_SAMPLE: u64 = 1000;
+/// The number of subjects of a full stream from which an event is read, starting with the longest.
+const MAX_SAMPLED_SUBJECTS: usize = 256;
 
 /// Returns an alarm if a stream is near its limit of bytes or consumers.
 pub(crate) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
@@ -28,7 +36,7 @@ pub(crate) fn stream_usage(status: &StreamStatus) -> Option<Alarm> {
         let hint = match stream {
             StreamName::Events => {
                 "check that `mesh up` is running; if a backlog cannot drain, stop its publisher, \
-                 then raise `max_bytes` in `[bus.events]` and run `mesh apply`"
+                 then raise `max_bytes` in `[bus.events]` and run `mesh apply --yes`"
             }
             StreamName::Advisories => "check that `mesh up` is running",
             _ => "check that the stream's consumers are running",
@@ -113,6 +121,9 @@ pub(crate) async fn trimming(
         return Ok(alarms);
     }
     let mut full = admin.subjects(StreamName::Events).await?;
+    if is_stream_full {
+        alarms.extend(largest_publisher(admin, &full).await?);
+    }
     full.retain(|subject, count| {
         let percent = percent(*count, events.max_per_subject);
         if percent >= ALARM_PERCENT {
@@ -126,6 +137,58 @@ pub(crate) async fn trimming(
     let consumers = floors.with_missing(listed, genesis.topology);
     alarms.extend(largest_backlog(admin, genesis.topology, &consumers, &full).await?);
     Ok(alarms)
+}
+
+/// The stored events of one name, and the size of the latest.
+struct Share {
+    event: EventName,
+    count: u64,
+    size: u64,
+}
+
+impl Share {
+    fn bytes(&self) -> u64 {
+        self.count.saturating_mul(self.size)
+    }
+}
+
+/// Names the module whose events take the most space. The broker counts only the messages on each
+/// subject, so their size is taken to be that of the latest.
+async fn largest_publisher(
+    admin: &dyn LogAdministration,
+    counts: &BTreeMap<Subject, u64>,
+) -> Result<Option<Alarm>, TransportError> {
+    let mut subjects = Vec::from_iter(counts);
+    subjects.sort_by_key(|(_, count)| Reverse(**count));
+    let mut samples = Vec::new();
+    for (subject, count) in subjects.into_iter().take(MAX_SAMPLED_SUBJECTS) {
+        let Ok(MeshSubject::Event { module, event }) = MeshSubject::parse(subject) else {
+            continue;
+        };
+        samples.push(async move {
+            let last =
+                admin.read(StreamName::Events, Position::LastBySubject(subject.clone())).await?;
+            let size = last.map_or(0, |last| last.message.payload().len() as u64);
+            Ok::<_, TransportError>((module, Share { event, count: *count, size }))
+        });
+    }
+    let samples: Vec<_> = stream::iter(samples).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let mut by_module = BTreeMap::<_, Vec<_>>::new();
+    for (module, sample) in samples {
+        by_module.entry(module).or_default().push(sample);
+    }
+    let total = |shares: &[Share]| shares.iter().map(Share::bytes).sum::<u64>();
+    let largest = by_module.into_iter().max_by_key(|(_, shares)| total(shares));
+    Ok(largest.and_then(|(module, samples)| {
+        let Share { event, count, size } = samples.into_iter().max_by_key(Share::bytes)?;
+        let message = format!(
+            "{module} takes the most space in EVENTS, with {count} events {module}.{event}, the \
+             latest of {size} bytes"
+        );
+        let alarm =
+            Alarm::new(Kind::Backlog, message, format!("if that is a fault, stop {module}"));
+        Some(alarm.about(&module).caused_by(Cause::Publisher(module)))
+    }))
 }
 
 /// Names the consumer with the largest backlog on the `full` subjects, unless it is negligible.
@@ -162,9 +225,9 @@ async fn largest_backlog(
                     _ => (
                         Some(Cause::UnusedConsumer),
                         format!(
-                            "check that {} is running and keeping up; if it is revoked or \
-                             retired, delete it from the mesh file, and discard its backlog \
-                             with `mesh apply --prune`",
+                            "check that {} is running and keeping up; to discard its backlog \
+                             instead, remove the patterns from its `consumes`, and run \
+                             `mesh apply --prune`",
                             subscriber(consumer)
                         ),
                     ),

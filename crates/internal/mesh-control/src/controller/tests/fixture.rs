@@ -268,6 +268,7 @@ impl Fixture {
         let web = self.web().and_then(|web| module_report(&web, ModuleState::Running));
         Report {
             version: None,
+            user: None,
             node: node("n1"),
             counter: self.counter,
             applied: self.received.iter().map(|it| it.revision).max(),

@@ -109,6 +109,7 @@ impl Hosts {
         self.counter += 1;
         let report = Report {
             version: None,
+            user: None,
             node: name.clone(),
             counter: self.counter,
             applied: Some(declared.revision),

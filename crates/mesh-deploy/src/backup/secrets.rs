@@ -1,0 +1,300 @@
+//! Keeps a restore from bringing back a secret that was revoked or replaced after the backup.
+//!
+//! The backup's record of each user is compared with what has survived, in this order:
+//!
+//! | Evidence | The user | Result |
+//! |---|---|---|
+//! | The replaced directory | Has a [later](Record::supersedes) record there | That record and its credential stay |
+//! | | Has left RabbitMQ in a cutover | Its secret there is replaced |
+//! | RabbitMQ's users | Has no access | It is revoked |
+//! | | Has another password | Its secret is replaced |
+//! | The source of a cutover | Has just been revoked there, or got another secret | The target follows |
+//!
+//! A secret is also replaced if the later credential is lost. Enrolment tokens never come back. Each
+//! step can be repeated, and none contacts a broker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use mesh_core::credential::Credential;
+use mesh_core::identity::Principal;
+use mesh_core::name::UserName;
+use mesh_cutover::Phase;
+use mesh_secrets::{Record, SecretStore, State, StoreError};
+
+use super::EXTERNAL;
+use crate::access::accounts::{self, Stores};
+use crate::broker::amqp::Export;
+use crate::broker::context::{Account, Role, display_name};
+use crate::broker::{Broker, issued, own};
+use crate::deployment::Deployment;
+use crate::error::Result;
+use crate::project::{BrokerKind, Project, now, remove};
+
+/// The state that a restore has moved aside.
+pub(super) struct Replaced {
+    project: Project,
+    nats: SecretStore,
+    amqp: SecretStore,
+    has_left_amqp: bool,
+}
+
+impl Replaced {
+    /// Returns `None` if `dir` has the state of another mesh than `restored`, or none.
+    pub(super) fn open(restored: &Project, dir: &Path) -> Option<Self> {
+        let project = restored.clone().with_state_dir(dir).ok()?;
+        mesh_ids(&project).intersection(&mesh_ids(restored)).next()?;
+        // A damaged directory is a reason for a restore, so it must not block one.
+        let [nats, amqp] = [BrokerKind::Nats, BrokerKind::Amqp].map(|broker| {
+            let dir = project.store_dir(broker);
+            SecretStore::open(&dir, "mesh controller restore").unwrap_or(SecretStore::missing(dir))
+        });
+        let has_left_amqp = project.cutover_phase().is_ok_and(|phase| phase == Phase::Finished);
+        Some(Self { project, nats, amqp, has_left_amqp })
+    }
+
+    fn store(&self, broker: BrokerKind) -> &SecretStore {
+        match broker {
+            BrokerKind::Nats => &self.nats,
+            BrokerKind::Amqp => &self.amqp,
+        }
+    }
+
+    /// Returns each place in which a credential with the name of `file` can be.
+    fn copies_of(&self, file: &Path) -> impl Iterator<Item = PathBuf> {
+        let dirs = [
+            self.project.state_dir().join(EXTERNAL),
+            self.project.default_credentials_dir(),
+            self.project.target_credentials_dir(),
+            self.project.cutover_dir().join("backups"),
+        ];
+        dirs.into_iter().map(move |dir| dir.join(file.file_name().unwrap_or_default()))
+    }
+
+    fn credential(&self, account: &Account, broker: BrokerKind, of: &Record) -> Option<Credential> {
+        let copies = self.copies_of(&account.file);
+        copies.filter_map(|file| issued::read(&file, account, broker)).find(|credential| {
+            // With JWT accounts, a credential has no password.
+            issued::login(credential).is_none_or(|it| of.verifier.accepts(it.password().expose()))
+        })
+    }
+}
+
+/// Returns the IDs that the secret stores give to the modules' credentials.
+pub(super) fn mesh_ids(project: &Project) -> BTreeSet<Vec<u8>> {
+    let read = |broker| fs::read(project.store_dir(broker).join(".mesh-id")).ok();
+    [BrokerKind::Nats, BrokerKind::Amqp].into_iter().filter_map(read).collect()
+}
+
+/// What is known of the time after the backup.
+pub(super) struct Evidence<'a> {
+    pub(super) replaced: Option<Replaced>,
+    /// Whether the brokers have confirmed that the replaced directory made their latest change.
+    pub(super) was_current: bool,
+    pub(super) export: Option<&'a Export>,
+}
+
+/// How a user differs from the backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Revoked,
+    /// It keeps the secret that it got after the backup.
+    Rotated,
+    /// It has a secret that nobody has received yet.
+    Issued,
+}
+
+/// The result of [`Evidence::apply`].
+#[derive(Default)]
+pub(super) struct Merged {
+    /// By the user's name, with its account on the first broker on which it has changed.
+    pub(super) changed: BTreeMap<String, (Outcome, Account)>,
+    /// The active users that may have been revoked or rotated without leaving any evidence.
+    pub(super) uncertain: Vec<String>,
+}
+
+impl Evidence<'_> {
+    /// Brings the records and the credentials of the `restored` state up to date.
+    pub(super) fn apply(mut self, restored: &Deployment, stores: &mut Stores) -> Result<Merged> {
+        // RabbitMQ shows nothing about the secrets once it has lost the mesh, or the mesh is leaving it.
+        let controller = restored.bus().controller_amqp_user();
+        let is_leaving = restored.project.cutover_phase()? == Phase::Finishing;
+        self.export = self.export.filter(|it| it.has_access(&controller) && !is_leaving);
+
+        let is_token = |user: &&UserName| user.as_str().starts_with("enrol.");
+        for token in Vec::from_iter(stores.nats.users().filter(is_token).cloned()) {
+            stores.nats.remove(&token)?;
+        }
+        self.keep_revocations_from_nats(restored, stores)?;
+        let mut merged = Merged::default();
+        for broker in restored.brokers.iter() {
+            issued::prepare_dirs(broker.context())?;
+            for account in self.accounts(broker) {
+                self.merge(broker, account, stores, &mut merged)?;
+            }
+        }
+        let changed = Vec::from_iter(merged.changed.values().map(|(_, account)| account.clone()));
+        restored.refresh_cutover_credentials(&changed)?;
+        if let Some(broker) = restored.brokers.own() {
+            own::replace_restored_config(broker.context(), &stores.nats)?;
+        }
+        Ok(merged)
+    }
+
+    /// Handles a backup that lacks NATS, or has RabbitMQ although the mesh had left it.
+    fn keep_revocations_from_nats(&self, restored: &Deployment, stores: &mut Stores) -> Result<()> {
+        let Some(replaced) = self.replaced.as_ref().filter(|_| restored.brokers.amqp().is_some())
+        else {
+            return Ok(());
+        };
+        let nats = &replaced.nats;
+        for (login, record) in nats.records().filter(|(_, it)| it.state == State::Revoked) {
+            if restored.brokers.nats().is_none() {
+                stores.nats.adopt(login, record)?;
+            }
+            let is_on_amqp = nats.node(login).is_some() || login.as_str().starts_with("person.");
+            if replaced.has_left_amqp
+                && is_on_amqp
+                && let Ok(login) = display_name(nats, login).parse()
+            {
+                stores.get(BrokerKind::Amqp)?.force_revoke(&login, now())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the accounts of the restored files, and those that were added later. The latter keep
+    /// their secrets if the current files are applied next.
+    fn accounts(&self, broker: &dyn Broker) -> Vec<Account> {
+        let mut accounts = broker.accounts();
+        let Some(later) = self.replaced.as_ref().map(|it| it.store(broker.protocol())) else {
+            return accounts;
+        };
+        let listed = BTreeSet::from_iter(accounts.iter().map(|it| it.login.clone()));
+        for (login, record) in later.records().filter(|(login, _)| !listed.contains(*login)) {
+            // A target gives such a user a new secret when it is added again.
+            let is_needed = !record.state.is_active() || broker.context().role != Role::Target;
+            let principal = later.principal(login).filter(|_| is_needed);
+            if let Some(principal) =
+                principal.filter(|it| !matches!(it, Principal::Enrolment { .. }))
+            {
+                let name = display_name(later, login);
+                let file = broker.context().credentials_dir().join(format!("{name}.json"));
+                accounts.push(Account { name, login: login.clone(), principal, file });
+            }
+        }
+        accounts
+    }
+
+    fn merge(
+        &self,
+        broker: &dyn Broker,
+        account: Account,
+        stores: &mut Stores,
+        merged: &mut Merged,
+    ) -> Result<()> {
+        let role = broker.context().role;
+        let is_revoked_on_source = role == Role::Target
+            && stores.get(BrokerKind::Amqp)?.state(&account.name) == Some(State::Revoked);
+        let store = stores.get(broker.protocol())?;
+        let login = account.login.as_str();
+        let mut outcome = self.keep_later_record(broker, &account, store)?;
+
+        if store.active(login).is_some() && outcome != Some(Outcome::Issued) {
+            let export = self.export.filter(|_| !self.was_current);
+            let has_left_amqp = self.replaced.as_ref().is_some_and(|it| it.has_left_amqp);
+            let (is_revoked, is_replaced) = match role {
+                Role::Sole => (false, false),
+                Role::Source if has_left_amqp => (false, true),
+                Role::Source => (
+                    export.is_some_and(|it| !it.has_access(login)),
+                    export.is_some_and(|it| !it.admits(login, store)),
+                ),
+                Role::Target => {
+                    let on_source = merged.changed.contains_key(&account.name) && !has_left_amqp;
+                    (is_revoked_on_source, on_source && outcome.is_none())
+                }
+            };
+            if is_revoked {
+                store.revoke(&account.login, None)?;
+                outcome = Some(Outcome::Revoked);
+            } else if is_replaced {
+                outcome = Some(issue(broker, &account, store)?);
+            }
+        }
+
+        let is_in_replaced = |it: &Replaced| it.store(broker.protocol()).record(login).is_some();
+        let is_certain = outcome == Some(Outcome::Issued)
+            || self.export.is_some()
+            || (self.was_current && self.replaced.as_ref().is_some_and(is_in_replaced));
+        if role != Role::Target && store.active(login).is_some() && !is_certain {
+            merged.uncertain.push(account.name.clone());
+        }
+        if let Some(outcome) = outcome {
+            merged.changed.entry(account.name.clone()).or_insert((outcome, account));
+        }
+        Ok(())
+    }
+
+    /// Takes a user's record and credential from the replaced directory, if they are the later ones.
+    fn keep_later_record(
+        &self,
+        broker: &dyn Broker,
+        account: &Account,
+        store: &mut SecretStore,
+    ) -> Result<Option<Outcome>> {
+        let Some(replaced) = &self.replaced else { return Ok(None) };
+        let Some(later) = replaced.store(broker.protocol()).record(account.login.as_str()) else {
+            return Ok(None);
+        };
+        let was_listed = store.active(account.login.as_str()).is_some();
+        if !store.adopt(&account.login, later)? {
+            return Ok(None);
+        }
+        // The backup's files have the user again, and it gets a new secret like any that returns.
+        if later.state == State::Deactivated && was_listed && !account.is_optional() {
+            return issue(broker, account, store).map(Some);
+        }
+
+        // A revoked user needs its credential too, in case it is restored.
+        let credential = replaced.credential(account, broker.protocol(), later);
+        match &credential {
+            Some(credential) => {
+                let credential =
+                    issued::redirect(credential, &account.principal, &broker.endpoint()?)?;
+                issued::write(&account.file, &credential.to_document().map_err(StoreError::from)?)?;
+            }
+            None if later.state.is_active()
+                && later.recipients.is_empty()
+                && !account.is_optional() =>
+            {
+                return issue(broker, account, store).map(Some);
+            }
+            // Its owner has the only readable copy.
+            None if later.state.is_active() => {
+                remove(&account.file)?;
+                remove(&account.encrypted_file())?;
+                let mut copies = Vec::from_iter(replaced.copies_of(&account.encrypted_file()));
+                // The target's files wait in the cutover's directory until `finish`.
+                let is_waiting =
+                    broker.protocol() == BrokerKind::Nats && replaced.amqp.users().next().is_some();
+                copies.retain(|it| it.starts_with(replaced.project.cutover_dir()) == is_waiting);
+                if let Some(copy) = copies.iter().find(|copy| copy.exists()) {
+                    issued::write(&account.encrypted_file(), &issued::read_text(copy)?)?;
+                }
+            }
+            None => {}
+        }
+        Ok(Some(if later.state.is_active() { Outcome::Rotated } else { Outcome::Revoked }))
+    }
+}
+
+/// Replaces a user's secret. Its credential stays encrypted to the same keys.
+fn issue(broker: &dyn Broker, account: &Account, store: &mut SecretStore) -> Result<Outcome> {
+    let record = store.record(account.login.as_str());
+    let recipients = record.map(|it| it.recipients.clone()).unwrap_or_default();
+    store.remove(&account.login)?;
+    accounts::issue(broker.context(), &broker.endpoint()?, account, &recipients, store)?;
+    Ok(Outcome::Issued)
+}
