@@ -112,7 +112,8 @@ impl Cutover {
                 blockers.add("legacy-module", name, text);
             }
             if seen.restrictions.is_none() {
-                let text = "has no account of its own on the source; create one and use it";
+                let text = "has no account of its own on the source; if it is revoked, rotate its \
+                    credential or remove it from the mesh file, and otherwise run `mesh apply`";
                 blockers.add("no-account", name, text);
             }
             if seen.state == UserState::Offline {

@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use super::adoption::{INCLUDE, JwtServer, SharedServer, run_with_owner};
+use super::first_mesh::Terminal;
 use super::rabbitmq::OnRabbit;
 use super::*;
 
@@ -14,11 +15,13 @@ enum Claim {
     Live,
     /// It says that the owner must act, and that it cannot check the user.
     Unverified,
+    /// It says that the change is recorded, and that the server needs an export and a reload.
+    Export(i32),
     /// It claims no effect.
     Exit(i32),
 }
 
-use Claim::{Exit, Live, Unverified};
+use Claim::{Exit, Export, Live, Unverified};
 
 struct Case {
     /// `NODE` and `PERSON` stand for the names in the mesh file.
@@ -28,8 +31,8 @@ struct Case {
     /// The user whose credential file must work afterwards.
     admits: Option<&'static str>,
     /// For each [`Kind`].
-    unreachable: [Claim; 5],
-    running: [Claim; 5],
+    unreachable: [Claim; 6],
+    running: [Claim; 6],
 }
 
 /// Each case starts from the result of the one before it.
@@ -38,54 +41,60 @@ const CASES: [Case; 7] = [
         command: "apply --yes",
         locks_out: None,
         admits: Some("NODE.post"),
-        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2)],
-        running: [Live, Live, Live, Unverified, Live],
+        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2), Export(0)],
+        running: [Live, Live, Live, Unverified, Live, Export(0)],
     },
     Case {
         command: "apply --yes",
         locks_out: Some("NODE.post"),
         admits: None,
-        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2)],
-        running: [Live; 5],
+        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2), Export(0)],
+        running: [Live, Live, Live, Live, Live, Export(0)],
     },
     Case {
         command: "operator issue PERSON --plain",
         locks_out: None,
         admits: Some("person.PERSON"),
-        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2)],
-        running: [Live, Live, Live, Unverified, Live],
+        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2), Export(0)],
+        running: [Live, Live, Live, Unverified, Live, Export(0)],
     },
     Case {
-        command: "credential rotate mail",
+        command: "credential rotate NODE.mail",
         locks_out: Some("NODE.mail"),
         admits: Some("NODE.mail"),
-        unreachable: [Exit(1), Exit(2), Exit(2), Exit(2), Exit(2)],
-        running: [Live, Live, Live, Exit(2), Live],
+        unreachable: [Exit(1), Exit(2), Exit(2), Exit(2), Exit(2), Export(1)],
+        running: [Live, Live, Live, Exit(2), Live, Export(1)],
     },
     Case {
-        command: "credential revoke mail",
+        command: "credential revoke NODE.mail",
         locks_out: Some("NODE.mail"),
         admits: None,
-        unreachable: [Exit(1), Exit(1), Exit(2), Exit(2), Exit(2)],
-        running: [Live; 5],
+        unreachable: [Exit(1), Exit(1), Exit(2), Exit(2), Exit(2), Export(1)],
+        running: [Live, Live, Live, Live, Live, Export(1)],
     },
     Case {
-        command: "credential restore mail",
+        command: "credential restore NODE.mail",
         locks_out: None,
         admits: Some("NODE.mail"),
-        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2)],
-        running: [Live; 5],
+        unreachable: [Exit(0), Exit(2), Exit(2), Exit(2), Exit(2), Export(0)],
+        running: [Live, Live, Live, Live, Live, Export(0)],
     },
     Case {
         command: "node remove NODE",
         locks_out: Some("NODE.mail"),
         admits: None,
-        unreachable: [Exit(2); 5],
-        running: [Live; 5],
+        unreachable: [Exit(2); 6],
+        running: [Live, Live, Live, Live, Live, Exit(2)],
     },
 ];
 
+const EXPORT: &str = "bus export server.conf";
 const POST_ASSIGNMENT: &str = "{ module = 'post', manifest = 'post.toml', nodes = ['NODE'] }, ";
+/// In a federation, the modules are the components of a realm.
+const REALM: &str = "credentials = 'creds'\nnodes = []\npeople = [{ name = 'ada', tools = [] }]
+    [[realms]]\nname = 'shop'\ngateways = ['g']
+    components = [{ module = 'mail', nodes = ['n1'], emits = ['mail.emits.sent'] }]\n";
+const POST_COMPONENT: &str = "{ module = 'post', nodes = ['n1'], emits = ['post.emits.sent'] }, ";
 /// RabbitMQ's users are shared with other tests, so its node and its person have this name.
 const ON_RABBIT: &str = "table";
 
@@ -96,6 +105,8 @@ enum Kind {
     Adopted,
     Jwt,
     Amqp,
+    /// A federation without nodes, whose operator runs the server from `mesh bus export`.
+    Exported,
 }
 
 #[expect(clippy::large_enum_variant, reason = "there is one value at a time")]
@@ -106,6 +117,7 @@ enum Broker {
     Adopted(SharedServer),
     Jwt(JwtServer),
     Amqp(OnRabbit),
+    Exported(Project, Option<Terminal>),
 }
 
 struct Mesh {
@@ -134,10 +146,21 @@ impl Mesh {
             Kind::Adopted => Broker::Adopted(SharedServer::start().await),
             Kind::Jwt => Broker::Jwt(JwtServer::start().await),
             Kind::Amqp => Broker::Amqp(OnRabbit::new(ON_RABBIT).await),
+            Kind::Exported => {
+                let project = Project::empty();
+                let [listen, monitor] = project.ports.each_ref().map(Port::address);
+                let bus = format!("[bus]\nlisten = '{listen}'\nmonitor = '{monitor}'");
+                project.write("mesh.toml", format!("{REALM}{bus}"));
+                Broker::Exported(project, None)
+            }
         };
         let mut mesh = Self { up: None, broker };
-        let is_own = matches!(kind, Kind::Server | Kind::Cluster);
-        mesh.run(if is_own { APPLY } else { INSTALL }).await;
+        let first = match kind {
+            Kind::Server | Kind::Cluster => APPLY,
+            Kind::Adopted | Kind::Jwt | Kind::Amqp => INSTALL,
+            Kind::Exported => EXPORT,
+        };
+        mesh.run(first).await;
         mesh.project().write("post.toml", "name = 'post'\nversion = '1'\nemits = ['sent']");
         mesh.set_reachable(true).await;
         mesh
@@ -145,7 +168,9 @@ impl Mesh {
 
     fn project(&self) -> &Project {
         match &self.broker {
-            Broker::Server(project) | Broker::Cluster(project, ..) => project,
+            Broker::Server(project)
+            | Broker::Cluster(project, ..)
+            | Broker::Exported(project, _) => project,
             Broker::Adopted(shared) => &shared.project,
             Broker::Jwt(jwts) => &jwts.project,
             Broker::Amqp(rabbit) => &rabbit.project,
@@ -153,6 +178,11 @@ impl Mesh {
     }
 
     fn named(&self, text: &str) -> String {
+        if let Broker::Exported(..) = self.broker {
+            let text =
+                text.replace("NODE.mail", "mail-local.n1").replace("NODE.post", "post-local.n1");
+            return text.replace("NODE", "n1").replace("PERSON", "ada");
+        }
         let is_amqp = matches!(self.broker, Broker::Amqp(_));
         let [node, person] = if is_amqp { [ON_RABBIT; 2] } else { ["n1", "ada"] };
         text.replace("NODE", node).replace("PERSON", person)
@@ -182,6 +212,15 @@ impl Mesh {
                     server.start().await.unwrap();
                 }
             }
+            (Broker::Exported(_, server), false) => *server = None,
+            (Broker::Exported(project, server), true) => {
+                let mut command = Command::new(find_program().unwrap());
+                command.args(["-c", "server.conf"]).current_dir(&project.dir).stderr(Stdio::null());
+                *server = Some(Terminal(command.spawn().unwrap()));
+                let ready = async || project.connect("creds/gateway.g.json").await;
+                wait_until(ready).await.transport().close(TIMEOUT).await;
+                return;
+            }
             (Broker::Amqp(rabbit), true) => rabbit.write_login(),
             // The broker itself is shared, and still serves its clients.
             (Broker::Amqp(rabbit), false) => {
@@ -204,6 +243,11 @@ impl Mesh {
         match &mut self.broker {
             Broker::Adopted(shared) => shared.reload(INCLUDE).await,
             Broker::Jwt(jwts) => jwts.follow_export().await,
+            Broker::Exported(project, server) => {
+                project.ok(&[EXPORT]);
+                signal(server.as_ref().unwrap().0.id(), Signal::HUP);
+                block_until(|| !project.ok(&[LIST]).contains("unconfirmed"));
+            }
             Broker::Server(_) | Broker::Cluster(..) | Broker::Amqp(_) => {}
         }
     }
@@ -225,6 +269,7 @@ fn claim(code: i32, output: &str) -> Claim {
     let is_live = ["the change is live", "applied: the bus matches"];
     match code {
         0 if has_unverified_user.iter().any(|it| output.contains(it)) => Unverified,
+        0 | 1 if output.contains("run `mesh bus export FILE`, and reload") => Export(code),
         _ if is_live.iter().any(|it| output.contains(it)) => {
             assert_eq!(code, 0, "{output}");
             Live
@@ -235,7 +280,7 @@ fn claim(code: i32, output: &str) -> Claim {
 
 async fn check(kind: Kind) {
     let mut mesh = Mesh::start(kind).await;
-    let post = mesh.named(POST_ASSIGNMENT);
+    let post = mesh.named(if let Kind::Exported = kind { POST_COMPONENT } else { POST_ASSIGNMENT });
     for (index, case) in CASES.iter().enumerate() {
         let context = format!("{kind:?}, case {index}: {}", case.command);
         match index {
@@ -254,10 +299,14 @@ async fn check(kind: Kind) {
         let output = text(&result.stdout) + &text(&result.stderr);
         let found = claim(result.status.code().unwrap(), &output);
         assert_eq!(found, case.unreachable[kind as usize], "{context}, unreachable: {output}");
+        let list = mesh.project().ok(&[LIST]);
+        assert!(!list.contains(": live,") && !list.contains(": revoked,"), "{context}: {list}");
 
         mesh.set_reachable(true).await;
         // A command that has succeeded takes effect now, and cannot always be repeated.
-        if found != Exit(0) {
+        if found == Export(0) {
+            mesh.act_as_owner().await;
+        } else if found != Exit(0) {
             let (code, output) = mesh.run(case.command).await;
             let found = claim(code, &output);
             assert_eq!(found, case.running[kind as usize], "{context}: {output}");
@@ -265,6 +314,11 @@ async fn check(kind: Kind) {
                 Live => {}
                 Unverified => {
                     assert!(!mesh.admits(&mesh.file(case.admits.unwrap())).await, "{context}");
+                    mesh.act_as_owner().await;
+                }
+                Export(_) => {
+                    assert!(mesh.admits("old.json").await, "{context}");
+                    assert_contains!(mesh.project().ok(&[LIST]), "(unconfirmed)");
                     mesh.act_as_owner().await;
                 }
                 Exit(_) => {
@@ -277,13 +331,16 @@ async fn check(kind: Kind) {
         if let Some(user) = case.admits {
             assert!(mesh.admits(&mesh.file(user)).await, "{context}");
         }
+        let list = mesh.project().ok(&[LIST]);
+        assert!(!list.contains("unconfirmed"), "{context}: {list}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_commands_claim_only_what_a_client_finds() {
-    for kind in [Kind::Server, Kind::Cluster, Kind::Adopted, Kind::Jwt, Kind::Amqp] {
+    for kind in [Kind::Server, Kind::Cluster, Kind::Adopted, Kind::Jwt, Kind::Amqp, Kind::Exported]
+    {
         Box::pin(check(kind)).await;
     }
 }

@@ -374,6 +374,39 @@ async fn full_tier_adopted_target_stays_idle_until_a_cutover_that_needs_no_contr
     assert!(!project.ok(&[APPLY]).contains("issued"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_stopped_target_blocks_no_change_and_arm_brings_it_up_to_date() {
+    let shared = SharedServer::start().await;
+    let project = &shared.project;
+    let _host = start_on_rabbitmq(project, "away").await;
+    shared.follow(&[INSTALL]).await;
+    let installed = shared.accounts().unwrap();
+    project.write("old.json", project.read(".mesh/cutover/credentials/away.mail.json"));
+
+    shared.server.stop().await.unwrap();
+    let _up = project.up_without_host();
+    project.edit("mail.toml", "['mail.sent']", "['mail.lost', 'mail.sent']");
+    let replace = format!("node add away --replace --keys {}", project.ok(&["node keygen"]));
+    let commands = [ROTATE, REVOKE, RESTORE].map(|verb| format!("{verb} mail"));
+    for command in commands.into_iter().chain([replace, APPLY.to_owned()]) {
+        assert_contains!(project.ok(&[&command]), "`mesh cutover arm` brings it up to date");
+    }
+
+    // The owner starts the server with the copy that it had.
+    let file = shared.server.config_file().with_file_name("mesh-accounts.conf");
+    let latest = shared.accounts().unwrap();
+    fs::write(&file, installed).unwrap();
+    shared.server.start().await.unwrap();
+    fs::write(&file, latest).unwrap();
+    project.connect("old.json").await.unwrap();
+    shared.follow(&["cutover arm"]).await;
+    project.assert_denied("old.json").await;
+    project.connect("creds/away.mail.json.move").await.unwrap();
+    project.ok(&["cutover switch --without mail"]);
+    assert!(!project.ok(&["apply --dry-run"]).contains("update"));
+}
+
 /// A cluster whose owner installs a copy of the accounts file. Like the reloader of the Helm chart,
 /// it reloads a member only when that member's copy changes.
 struct RemoteCluster {

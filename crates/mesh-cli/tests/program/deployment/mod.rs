@@ -2,6 +2,7 @@
 #![allow(clippy::panic, clippy::future_not_send, reason = "test helpers")]
 
 mod access;
+mod access_sequences;
 mod adoption;
 mod brokers;
 mod bus;
@@ -40,7 +41,7 @@ use mesh_tests::servers::nats::find_program;
 use mesh_tests::servers::{Certificate, Port};
 use mesh_tests::wait::{block_until, poll_every, wait, wait_until};
 use mesh_transport_nats::{CredentialProvider, NatsOptions, connect};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, kill_process};
 use serde_json::Value;
 
 use crate::{program, text};
@@ -324,6 +325,15 @@ fn terminate(child: &mut Child) {
 
 /// A server without a supervisor, killed when dropped.
 struct Orphan(u32);
+
+impl Orphan {
+    /// Kills a server's watchdog, which leads its process group, so that it can outlive its supervisor.
+    fn without_watchdog(server: u32) -> Self {
+        let watchdog = getpgid(Pid::from_raw(server.try_into().unwrap())).unwrap();
+        kill_process(watchdog, Signal::KILL).unwrap();
+        Self(server)
+    }
+}
 
 impl Drop for Orphan {
     fn drop(&mut self) {

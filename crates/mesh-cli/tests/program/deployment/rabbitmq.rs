@@ -225,6 +225,7 @@ async fn status_reports_access_that_differs_from_the_mesh() {
         .await
         .unwrap();
     assert_contains!(project.run(1, &["status"]), "access.mail still has access", "host.access");
+    assert_contains!(project.ok(&[LIST]), "access.mail: revoked (unconfirmed)", "access: live,");
     // An open channel would keep the permissions that it has used.
     let _host =
         mesh_sdk::connect_without_store(project.path("creds/host.access.json")).await.unwrap();
@@ -246,8 +247,18 @@ async fn status_reports_access_that_differs_from_the_mesh() {
     project.ok(&[ROTATE, "host.access"]);
     mesh.host.management().put(&user, backup).await.unwrap();
     assert_contains!(project.run(1, &["status"]), "another password for host.access");
+    assert_contains!(project.ok(&[LIST]), "host.access: live (unconfirmed)");
     project.ok(&[ROTATE, "host.access"]);
     project.ok(&["status"]);
+
+    // Without a credential to try, `apply` must not take over a person's other password.
+    project.ok(&[ISSUE, "access --plain"]);
+    fs::remove_file(project.path("creds/person.access.json")).unwrap();
+    let old = json!({ "password": "old", "tags": "" });
+    mesh.host.management().put(&["users", "person.access"], &old).await.unwrap();
+    assert_contains!(project.fails(&[APPLY]), "another password for person.access");
+    project.ok(&[ROTATE, "person.access"]);
+    project.ok(&[APPLY]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -309,20 +320,22 @@ async fn outdated_copy_is_refused_until_it_is_restored() {
 
     // A restore overrides only the changes that it has seen.
     copy.ok(&["controller restore .mesh"]);
-    project.ok(&[ROTATE, "mail"]);
+    project.ok(&[REVOKE, "host.copied"]);
     assert_contains!(copy.fails(&[APPLY]), "another copy");
 
     let restored = copy.ok(&["controller restore .mesh"]);
-    assert_contains!(restored, "come back for controller.copied, copied.mail;");
+    assert_contains!(restored, "issued controller.copied", "issued copied.mail", "no old");
+    assert_contains!(copy.ok(&[LIST]), "host.copied: revoked,");
     copy.ok(&[APPLY]);
-    assert!(mesh.admits("old.json").await);
+    project.write("new.json", copy.read(&mesh.mail_file()));
+    assert!(!mesh.admits("old.json").await && mesh.admits("new.json").await);
     assert_contains!(project.fails(&[APPLY]), "another copy");
 
     // An empty bus has no ID.
     mesh.host.management().delete(&["vhosts", mesh.host.name()]).await.unwrap();
     assert_contains!(copy.run(1, &["apply"]), "recreate copied.mail");
     copy.ok(&[APPLY]);
-    assert!(mesh.admits("old.json").await);
+    assert!(mesh.admits("new.json").await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

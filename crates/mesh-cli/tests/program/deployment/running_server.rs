@@ -122,11 +122,12 @@ async fn enrolment_token_can_only_enrol_and_is_revoked_with_its_node() {
 fn orphaned_server_blocks_confirmation_and_a_second_server() {
     let project = Project::composed("");
     let mut supervisor = project.start();
-    let orphan = Orphan(project.server_pid());
+    let orphan = Orphan::without_watchdog(project.server_pid());
     supervisor.child.kill().unwrap();
     supervisor.child.wait().unwrap();
     let hint = format!("stop process {}", orphan.0);
     assert_contains!(project.fails(&[REVOKE, "n1.mail"]), "supervisor was killed", &hint);
+    assert_contains!(project.ok(&[LIST]), "n1.mail: revoked (unconfirmed)");
 
     // The server's lock file reveals it even if the ports have changed, reload.json is missing or
     // the server does not respond.
@@ -146,4 +147,21 @@ fn orphaned_server_blocks_confirmation_and_a_second_server() {
     block_until(|| !project.bus().has_server().unwrap());
     assert_eq!(project.apply(0)["activation"], "no-server");
     project.start();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn enrolling_again_ends_only_the_revocation_of_the_node() {
+    let project = Project::composed("");
+    let _up = project.up_without_host();
+    project.ok(&[REVOKE, "mail"]);
+    for command in ["node token n1 --replace", "node remove n1", "node token n1"] {
+        let output = project.ok(&[command]);
+        assert!(command.contains("remove") || output.contains("n1.mail stays revoked"), "{output}");
+        project.assert_denied(MAIL_FILE).await;
+    }
+    project.connect("creds/builder.n1.json").await.unwrap();
+    assert_contains!(project.run(1, &["perm can-i mail publish mail.sent"]), "(revoked)");
+    assert_contains!(project.ok(&["perm explain mail"]), "revoked: it cannot log in");
+    assert!(!project.ok(&["perm who mail.sent"]).contains("n1.mail"));
 }

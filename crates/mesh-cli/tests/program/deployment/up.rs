@@ -15,6 +15,7 @@ use super::*;
 
 const SHOP: &str = "modules/shop.toml";
 const SHOP_FILE: &str = ".mesh/credentials/n1.shop.json";
+const STOCK_FILE: &str = ".mesh/credentials/n1.stock.json";
 const CONFIG: &str = ".mesh/bus/nats-server.conf";
 const STOCK_ASSIGNMENT: &str =
     r#"{ module = "stock", manifest = "modules/stock.toml", nodes = ["n1"] },"#;
@@ -179,6 +180,7 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     let mut up = Supervisor::spawn(project.up_command(&format!("--http {}", http.address())));
     block_until(|| is_ready(&http));
     assert_contains!(project.ok(&["status"]), "n1.stock  0        0          0             no");
+    up.wait_for_line("can read all of .mesh");
     up.wait_for_line(SHOP_FILE);
     assert_eq!([".mesh", SHOP_FILE].map(|name| project.mode(name)), [0o700, 0o600]);
     assert_contains!(project.up_error(), "already running");
@@ -187,13 +189,9 @@ fn up_explains_conflicts_and_recovers_from_kills() {
     signal(project.up_server_pid(), Signal::KILL);
     assert_eq!(up.wait().0, Some(137));
     let mut up = project.up_without_host();
-    let orphan = Orphan(project.up_server_pid());
+    // The server does not outlive its supervisor.
     up.child.kill().unwrap();
     up.wait();
-    for error in [project.up_error(), project.fails(&["apply"])] {
-        assert_contains!(error, &format!("`kill {}`", orphan.0));
-    }
-    drop(orphan);
     let bus = BusDir::new(project.path(".mesh/bus"));
     block_until(|| !bus.has_server().unwrap());
 
@@ -341,14 +339,18 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     block_until(|| project.read("starts") == "start\n");
     project.ok(&["controller backup monday"]);
     project.place_order().await;
+    project.write("old.json", project.read(STOCK_FILE));
     project.ok(&[ROTATE, "stock"]);
+    project.ok(&[REVOKE, "operator"]);
     assert_contains!(project.fails(&["controller restore monday"]), "already running");
     assert_contains!(project.copy().fails(&[REVOKE, "shop"]), "another copy");
     drop(up);
 
     assert_contains!(project.fails(&["controller restore modules"]), "not a backup");
     let floors = project.read(".mesh/floors.json");
-    assert_contains!(project.ok(&["controller restore monday"]), "come back for n1.stock;");
+    let restored = project.ok(&["controller restore monday"]);
+    assert_contains!(restored, "revocation of person.operator", "secret of n1.stock", "no old");
+    assert!(!project.config().contains("person.operator"));
     // An interrupted restore leaves a part of the files.
     fs::rename(project.path(".mesh/credentials"), project.path(".mesh/restoring")).unwrap();
     assert_contains!(project.up_error(), "restore is unfinished");
@@ -357,6 +359,9 @@ async fn restore_keeps_the_events_and_module_data_of_a_surviving_directory() {
     project.write("starts", "");
     let _up = project.up();
     assert_contains!(project.run(1, &["status"]), "n1.stock  1");
+    project.connect(STOCK_FILE).await.unwrap();
+    project.assert_denied("old.json").await;
+    project.assert_denied(".mesh/credentials/person.operator.json").await;
     block_until(|| !project.read("starts").is_empty());
     assert_contains!(project.read("starts"), "start\nstart\n");
 }
@@ -740,4 +745,56 @@ fn restore_warns_of_another_mesh_and_of_another_store() {
     assert_ne!(other.read(MAIL_FILE), credential);
     other.ok(&["controller restore", restored["replaced"].as_str().unwrap()]);
     assert_eq!(other.read(MAIL_FILE), credential);
+}
+
+#[test]
+fn restore_replaces_a_secret_whose_later_credential_is_lost_and_names_what_it_cannot_know() {
+    let project = Project::composed("");
+    project.ok(&["controller backup backup"]);
+    let old = project.login(MAIL_FILE);
+    project.unconfirmed(&[ROTATE, "mail"]);
+    fs::remove_file(project.path(MAIL_FILE)).unwrap();
+    let restored = project.json(0, &["controller restore backup"]);
+    assert_eq!(restored["issued"][0]["user"], "n1.mail");
+    assert_ne!(project.login(MAIL_FILE), old);
+
+    fs::remove_dir_all(project.path(".mesh")).unwrap();
+    assert_contains!(project.ok(&["controller restore backup"]), "cannot tell", "n1.mail");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires a broker"]
+async fn status_names_the_publisher_that_fills_the_stream_and_its_hints_work() {
+    let project = Project::initialised();
+    project.edit("mesh.toml", "4294967296", "67108864");
+    project.edit(SHOP, "# calls", "calls");
+    project.edit(
+        "modules/stock.toml",
+        "consumes = [",
+        "emits = ['low']\nconsumes = ['stock.low', ",
+    );
+    let _up = project.up_without_host();
+    let publisher = async |file, subject: &'static str| {
+        let connection = project.connect(file).await.unwrap();
+        async move |bytes| {
+            let event = Message::new(subject.parse().unwrap(), "1".repeat(bytes));
+            connection.streams().unwrap().append(event, AppendOptions::default()).await
+        }
+    };
+    let shop = publisher(SHOP_FILE, "mesh.events.shop.order.placed").await;
+    let stock = publisher(STOCK_FILE, "mesh.events.stock.low").await;
+    // The innocent module has more events.
+    for _ in 0..150 {
+        stock(10).await.unwrap();
+    }
+    while shop(500_000).await.is_ok() {}
+    assert_eq!(stock(500_000).await.unwrap_err().kind(), ErrorKind::Full);
+
+    let status = project.run(1, &["status"]);
+    assert_contains!(&status, "shop takes the most space", "`mesh credential revoke n1.shop`");
+    assert_contains!(&status, "remove the patterns from its `consumes`", "`mesh apply --prune`");
+    project.ok(&[REVOKE, "n1.shop"]);
+    project.edit("modules/stock.toml", ", \"shop.order.placed\"", "");
+    project.ok(&["apply --prune"]);
+    poll_every(Duration::from_millis(250), async || stock(500_000).await.is_ok()).await;
 }

@@ -65,9 +65,9 @@ async fn session_outlasts_outages_and_writes_only_protocol_messages() {
     assert!(project.read("mcp.log").contains("TRACE"));
     assert!(!project.read("mcp.log").contains(project.login("bob.json").password().expose()));
 
-    // The broker outlives a killed `mesh up`, which leaves the mesh without a controller.
+    // This leaves the mesh without a controller.
     let _stock = project.serve_stock(STOCK_FILE).await;
-    let _server = Orphan(project.up_server_pid());
+    let _server = Orphan::without_watchdog(project.up_server_pid());
     signal(up.child.id(), Signal::KILL);
     up.wait();
     assert_eq!(session.request("tools/list", &none), tools);

@@ -41,8 +41,8 @@ async fn calls_keep_their_json_fail_distinctly_and_need_no_controller() {
     let notes = project.read("notes.log");
     assert!(notes.starts_with("note: shop.* matches no declared event"), "{notes}");
 
-    // The broker outlives a killed `mesh up`, but the controller does not.
-    let _server = Orphan(project.up_server_pid());
+    // This leaves the mesh without a controller.
+    let _server = Orphan::without_watchdog(project.up_server_pid());
     signal(up.child.id(), Signal::KILL);
     up.wait();
     assert_contains!(project.fails(&["tool list"]), "check that the controller is running");

@@ -193,6 +193,46 @@ async fn full_tier_revoked_module_gets_a_new_secret_in_every_phase() {
     assert_eq!(handled[..published.len()], published);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_hosted_module_gets_a_new_secret_and_release_in_every_phase() {
+    let mut plane = Plane::on_rabbitmq(RabbitConfig::new()).await;
+    plane.assign("web", "1", NODES, WEB);
+    plane.project.edit("mesh.toml", "# listen", "listen");
+    plane.project.edit("web.toml", "[run]", "[run]\nenv.API_KEY.file = 'key'");
+    plane.project.write("key", "first");
+    plane.start();
+    let change_key = |plane: &Plane, key: &str| {
+        plane.project.write("key", key);
+        assert_contains!(plane.project.ok(&["apply"]), "web restarts with a new API_KEY");
+        for module in ["n1.web", "n2.web"] {
+            assert_eq!(plane.lines(module, "key").last().unwrap(), key);
+        }
+        plane.expect_next("n1.web", "handled n2");
+    };
+    for verb in ["arm", "switch"] {
+        plane.project.ok(&["cutover", verb]);
+        change_key(&plane, verb);
+    }
+
+    // A failed release is undone, and a change of permissions is refused.
+    let manifest = plane.project.edit("web.toml", "VERSION = '1'", "VERSION = 'crashing'");
+    plane.project.edit("web.toml", "stable_for = '0s'", "stable_for = '1m'");
+    assert_contains!(plane.project.run(1, &["apply"]), "rolled back");
+    plane.project.write("web.toml", manifest.replace("['tick']", "['tick', 'tock']"));
+    assert_contains!(plane.project.fails(&[APPLY]), "`[run]` in web.toml during a cutover");
+    plane.project.write("web.toml", manifest);
+
+    // The rollback waits for the backlog of a module whose host is down.
+    plane.stop("n1", Signal::TERM);
+    (0..2).for_each(|_| plane.expect_next("n2.web", "published"));
+    assert_contains!(plane.project.run(1, &["cutover rollback --timeout 5s"]), "rolling back");
+    plane.restart_host("n1");
+    change_key(&plane, "back");
+    plane.project.ok(&["cutover rollback"]);
+    plane.expect_next("n1.web", "handled n2");
+}
+
 const WEB_FILE: &str = ".mesh/credentials/n1.web.json";
 
 /// Revokes `n1.web`, and waits until it has a backlog. Returns copies of its two credentials.

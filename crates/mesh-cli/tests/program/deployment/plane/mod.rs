@@ -5,6 +5,7 @@ mod cluster;
 mod cutover;
 mod enrolment;
 mod fixture;
+mod isolation;
 mod modules;
 mod probe;
 mod rollout;
