@@ -84,7 +84,7 @@ pub struct Ready {
     /// A description of the cutover that is under way.
     pub cutover: Option<String>,
     /// Whether a module runs as the owner of the state directory, and so can read every secret: the
-    /// local host starts it, or its credential is in that directory.
+    /// local host starts it, or its credential is in that directory. Never without a local host.
     pub shares_user: bool,
 }
 
@@ -516,11 +516,12 @@ fn describe(deployment: &Deployment, node: Option<NodeName>) -> Result<Ready> {
     unmanaged.retain(
         |it| matches!(&it.principal, Principal::Module { module, .. } if !managed.contains(module)),
     );
+    let state_dir = deployment.project.state_dir();
     let is_hosted_here = |it: &AssignedModule| {
         it.manifest.run.is_some() && node.as_ref().is_some_and(|node| it.nodes.contains(node))
     };
     let shares_user = deployment.files.mesh().modules().any(is_hosted_here)
-        || unmanaged.iter().any(|it| it.file.starts_with(deployment.project.state_dir()));
+        || (node.is_some() && unmanaged.iter().any(|it| it.file.starts_with(&state_dir)));
     let url = |broker: &dyn Broker| broker.endpoint().map(|endpoint| endpoint.url.to_string());
     Ok(Ready {
         url: url(deployment.brokers.active()?)?,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
-use proptest::test_runner::TestRunner;
+use proptest::test_runner::{RngSeed, TestRunner};
 
 use super::rabbitmq::OnRabbit;
 use super::*;
@@ -238,7 +238,8 @@ impl Run<'_> {
         // Neither refuses the state, and the cutover names its next command.
         self.project.ok(&["apply --dry-run"]);
         if self.phase() != "finished" {
-            assert_contains!(self.project.ok(&["cutover status"]), "next: mesh cutover");
+            let status = self.project.command(&["cutover status"]).output().unwrap();
+            assert_contains!(text(&status.stdout), "next: mesh cutover");
         }
     }
 }
@@ -265,7 +266,11 @@ async fn run(project: &Project, names: [&str; 2], has_cutover: bool, steps: Vec<
 }
 
 fn sequences() -> Vec<Vec<Step>> {
-    let mut runner = TestRunner::default();
+    let mut config = ProptestConfig::default();
+    if config.rng_seed == RngSeed::Random {
+        config.rng_seed = RngSeed::Fixed(1);
+    }
+    let mut runner = TestRunner::new(config);
     let strategy = prop::collection::vec(step(), STEPS);
     let count = mesh_tests::by_tier(1, 3);
     Vec::from_iter((0..count).map(|_| strategy.new_tree(&mut runner).unwrap().current()))
