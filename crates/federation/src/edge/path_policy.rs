@@ -21,7 +21,7 @@ pub enum DefaultAccess {
 
 /// The policy of a gateway's file, which an embedded gateway can [use](super::EdgeRules::policy) too.
 ///
-/// Prefixes match as in [`PrefixDeny`]. A realm's name is only a claim, unless signatures or the
+/// Prefixes match as in [`PrefixDeny`], without wildcards. A realm's name is only a claim, unless signatures or the
 /// backbone authenticate it.
 ///
 /// ```

@@ -301,6 +301,12 @@ impl Security {
     }
 }
 
+/// Returns whether some path can start with `text`. A `deny` entry that matches none closes nothing.
+fn is_path_prefix(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"*>#".contains(&byte);
+    text.bytes().all(is_allowed) && !text.starts_with('/') && !text.contains("//")
+}
+
 /// Removes the login from a message that quotes a misplaced URL.
 fn without_login(message: &str) -> String {
     if message.contains('@') { redact_url(message) } else { message.to_owned() }
@@ -440,9 +446,10 @@ impl ConfigFile {
         }
         let allowed = self.peers.values().filter_map(|peer| peer.allow.as_ref()).flatten();
         for prefix in self.policy.deny.iter().chain(allowed) {
-            if !prefix.get_ref().bytes().all(|byte| byte.is_ascii_graphic()) {
+            if !is_path_prefix(prefix.get_ref()) {
                 let message = format!("invalid path prefix {:?}", prefix.get_ref());
-                let hint = "use a prefix such as \"admin\" or \"mail.accepts.send\"";
+                let hint = "use a prefix such as \"admin\" or \"mail.accepts.send\", without a realm \
+                    or wildcards; \"\" matches every path";
                 errors.push(ConfigError::new(prefix, "bad-path", &message, hint));
             }
         }

@@ -140,7 +140,9 @@ impl Cutover {
             && let Some(reason) = self.ports.credentials.check(&user.principal).await
         {
             let list = if user.is_module() || seen.on_source() { blockers } else { warnings };
-            list.add("missing-credential", name, reason);
+            let can_leave = !user.is_module() && seen.on_source();
+            let other_way = if can_leave { ", or disconnect it until `finish`" } else { "" };
+            list.add("missing-credential", name, format!("{reason}{other_way}"));
         }
     }
 

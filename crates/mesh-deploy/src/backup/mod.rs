@@ -2,6 +2,7 @@
 
 pub(crate) mod restore;
 mod secrets;
+mod warnings;
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

@@ -11,22 +11,21 @@
 //!
 //! Other commands refuse a directory that has `restoring`. Repeating the restore completes it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mesh_core::credential::Fingerprint;
-use mesh_core::identity::Principal;
 use mesh_manifest::Bus;
 use mesh_secrets::{atomic_write, prepare_dir};
 use mesh_server::cluster::term_file;
 use mesh_server::history::History;
 use serde::Serialize;
 
-use super::secrets::{Evidence, Merged, Outcome, Replaced, mesh_ids};
+use super::secrets::{Evidence, MeshIds, Outcome, Replaced};
+use super::warnings::{Identity, stored_keys, undone_keys, undone_releases};
 use super::{
     EXTERNAL, REPLACED, copy_dir, copy_file, data_paths, excluded_paths, is_same_file,
     restore_credentials, save_credentials, sync,
@@ -35,7 +34,7 @@ use crate::access::accounts::{IssuedFile, Stores};
 use crate::broker::activation::Activation;
 use crate::broker::amqp::Amqp;
 use crate::broker::own::server;
-use crate::broker::{Action, Owner, tls};
+use crate::broker::{Action, Owner};
 use crate::cutover::target;
 use crate::deployment::Deployment;
 use crate::error::{Error, ErrorKind, Result};
@@ -93,7 +92,7 @@ impl Project {
     ///
     /// # Errors
     /// Fails if `dir` is not a backup or has another format, if the mesh is running in this
-    /// directory, or if a file cannot be copied.
+    /// directory, if the backup has left RabbitMQ but the mesh has not, or if a file cannot be copied.
     pub async fn restore_backup(&self, dir: &Path) -> Result<Restored> {
         let backup = read_backup(dir)?;
         self.create_state_dir()?;
@@ -101,10 +100,11 @@ impl Project {
         let stores = Stores::lock(self, "mesh controller restore").await?;
 
         let before = self.applied_deployment().ok();
-        let was_current = match &before {
-            Some(before) => is_current(before).await,
-            None => false,
-        };
+        let mut was_current = false;
+        if let Some(before) = &before {
+            refuse_to_abandon_amqp(before, dir).await?;
+            was_current = is_current(before).await;
+        }
         let old = before.as_ref().and_then(|before| Identity::of(before).ok());
         let is_in_place = is_same_file(dir, &self.state_dir());
         // Without a later state, the mesh files are the best evidence of what the nodes run.
@@ -122,11 +122,15 @@ impl Project {
         }
         let after = Deployment::new(self, backup)?;
         let mut evidence = Evidence { replaced: None, was_current: false, export: None };
+        let mut later_keys = None;
         if !is_in_place {
             restore_credentials(&after, dir)?;
             let previous = last_replaced(&self.state_dir());
             evidence.replaced = previous.and_then(|dir| Replaced::open(self, &dir));
-            evidence.was_current = was_current && evidence.replaced.is_some();
+            if let Some(replaced) = &evidence.replaced {
+                evidence.was_current = was_current;
+                later_keys = stored_keys(&replaced.project).await;
+            }
         }
         // The stores have other records now.
         drop(stores);
@@ -148,7 +152,8 @@ impl Project {
             warnings = old.differences(&Identity::of(&after)?);
         }
         warnings.extend(deployed.and_then(|deployed| undone_releases(&deployed, &after.files)));
-        warnings.extend(replaced_hosts(&merged).filter(|_| self.controller_dir().exists()));
+        let keys = stored_keys(self).await.unwrap_or_default();
+        warnings.extend(undone_keys(later_keys.as_ref(), &keys, &merged));
         if amqp.is_some() && export.is_none() {
             warnings.push("RabbitMQ did not answer; if it returns, repeat this command".to_owned());
         }
@@ -238,84 +243,6 @@ impl Project {
     }
 }
 
-/// The parts of a state whose return to an earlier value needs the operator's attention.
-struct Identity {
-    mesh_ids: BTreeSet<Vec<u8>>,
-    broker: BrokerKind,
-    bus: Bus,
-    certificate: Option<Fingerprint>,
-}
-
-impl Identity {
-    fn of(deployment: &Deployment) -> Result<Self> {
-        let project = &deployment.project;
-        Ok(Self {
-            mesh_ids: mesh_ids(project),
-            broker: deployment.brokers.active()?.protocol(),
-            bus: deployment.bus().clone(),
-            certificate: tls::fingerprint(&project.bus_dir().certificate_file()),
-        })
-    }
-
-    fn differences(&self, restored: &Self) -> Vec<String> {
-        // This is allowed, because someone may have run `mesh up` on a new machine first.
-        if self.mesh_ids.is_disjoint(&restored.mesh_ids) {
-            let step = "if that is a mistake, restore the previous state";
-            return vec![format!(
-                "the backup is of another mesh than the one that was here; {step}"
-            )];
-        }
-        if (self.broker, restored.broker) == (BrokerKind::Nats, BrokerKind::Amqp) {
-            return vec![format!("the mesh had moved to NATS; {}", target::STRANDED_HINT)];
-        }
-        let mut warnings = Vec::new();
-        if self.bus.store_dir != restored.bus.store_dir {
-            warnings.push(format!(
-                "the events are in {}, but the backup's `store_dir` is {}; run `mesh apply` before \
-                 `mesh up`, or the bus starts without them",
-                self.bus.store_dir.as_str(),
-                restored.bus.store_dir.as_str()
-            ));
-        }
-        if self.bus.servers != restored.bus.servers {
-            let step = "restore a later backup, or events may stay behind";
-            warnings.push(format!("the backup lists other servers; {step}"));
-        }
-        if self.certificate.zip(restored.certificate).is_some_and(|(old, new)| old != new) {
-            let step = "replace every copy of the credentials, and enrol the other nodes again";
-            warnings.push(format!("the bus returns to its old certificate; {step}"));
-        }
-        warnings
-    }
-}
-
-/// Warns that hosts will replace the `deployed` releases with those of the `restored` files.
-fn undone_releases(deployed: &MeshFiles, restored: &MeshFiles) -> Option<String> {
-    let has_other_secrets = |name| {
-        let [now, old] = [deployed, restored].map(|it| it.sources.releases.modules.get(name));
-        now.zip(old).is_some_and(|(now, old)| now.secrets != old.secrets)
-    };
-    let mut changes = Vec::new();
-    for now in deployed.mesh().modules().map(|it| &it.manifest).filter(|it| it.run.is_some()) {
-        let name = &now.name;
-        match restored.mesh().module(name).map(|it| &it.manifest).filter(|it| it.run.is_some()) {
-            None => changes.push(format!("stop {name}")),
-            Some(old) if old.version != now.version => changes
-                .push(format!("return {name} from version {} to {}", now.version, old.version)),
-            Some(old) if old.run != now.run => {
-                changes.push(format!("return {name} to its old `[run]`"));
-            }
-            Some(_) if has_other_secrets(name) => {
-                changes.push(format!("return {name} to its old secrets"));
-            }
-            Some(_) => {}
-        }
-    }
-    let remedy = "to avoid that, restore a later backup; without one, run `mesh apply` before `mesh up`, \
-        so that a node has the old release at most until the rollout reaches it";
-    (!changes.is_empty()).then(|| format!("the hosts will {}; {remedy}", changes.join(", and ")))
-}
-
 /// Returns the applied files of a backup.
 fn read_backup(dir: &Path) -> Result<MeshFiles> {
     check_format(dir)?;
@@ -392,6 +319,21 @@ fn entries(from: &Path, to: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
     pairs.collect::<Result<_, _>>().map_err(Error::io(from))
 }
 
+/// Refuses a backup from after a cutover while RabbitMQ has the mesh's users, because no revocation
+/// would reach them any more.
+async fn refuse_to_abandon_amqp(before: &Deployment, backup: &Path) -> Result<()> {
+    let backup = before.project.clone().with_state_dir(backup)?;
+    let has_left = !backup.store_dir(BrokerKind::Amqp).exists()
+        && MeshIds::of(&backup).may_match(&MeshIds::of(&before.project));
+    let Some(amqp) = before.brokers.amqp().filter(|_| has_left) else { return Ok(()) };
+    let controller = before.bus().controller_amqp_user();
+    if amqp.observe().await.is_some_and(|export| export.has_access(&controller)) {
+        let message = "the backup is from after a cutover, but RabbitMQ still has the mesh's users";
+        return Err(Error::refused(message, "finish the cutover first; see `mesh cutover status`"));
+    }
+    Ok(())
+}
+
 /// Returns whether the brokers confirm that a surviving directory has made their latest change.
 async fn is_current(before: &Deployment) -> bool {
     let Deployment { project, brokers, .. } = before;
@@ -411,19 +353,4 @@ fn last_replaced(state: &Path) -> Option<PathBuf> {
     let entries = fs::read_dir(state.join(REPLACED)).ok()?.flatten();
     let dated = entries.filter_map(|it| Some((it.file_name().to_str()?.parse::<u64>().ok()?, it)));
     dated.max_by_key(|(time, _)| *time).map(|(_, entry)| entry.path())
-}
-
-/// Names the hosts whose enrolment in the backup is older than their secret.
-fn replaced_hosts(merged: &Merged) -> Option<String> {
-    let nodes = merged.changed.values().filter_map(|(outcome, account)| match &account.principal {
-        Principal::Host { node } if *outcome != Outcome::Revoked => Some(node.as_str()),
-        _ => None,
-    });
-    let nodes = Vec::from_iter(nodes).join(", ");
-    (!nodes.is_empty()).then(|| {
-        format!(
-            "the backup lacks the latest enrolment of {nodes}; once the mesh runs, enrol each again \
-             with --replace, unless `mesh up` hosts it"
-        )
-    })
 }

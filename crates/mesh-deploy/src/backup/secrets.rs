@@ -34,17 +34,19 @@ use crate::project::{BrokerKind, Project, now, remove};
 
 /// The state that a restore has moved aside.
 pub(super) struct Replaced {
-    project: Project,
+    pub(super) project: Project,
     nats: SecretStore,
     amqp: SecretStore,
     has_left_amqp: bool,
 }
 
 impl Replaced {
-    /// Returns `None` if `dir` has the state of another mesh than `restored`, or none.
+    /// Returns `None` if `dir` has the state of another mesh than `restored`.
     pub(super) fn open(restored: &Project, dir: &Path) -> Option<Self> {
         let project = restored.clone().with_state_dir(dir).ok()?;
-        mesh_ids(&project).intersection(&mesh_ids(restored)).next()?;
+        if !MeshIds::of(&project).may_match(&MeshIds::of(restored)) {
+            return None;
+        }
         // A damaged directory is a reason for a restore, so it must not block one.
         let [nats, amqp] = [BrokerKind::Nats, BrokerKind::Amqp].map(|broker| {
             let dir = project.store_dir(broker);
@@ -81,10 +83,21 @@ impl Replaced {
     }
 }
 
-/// Returns the IDs that the secret stores give to the modules' credentials.
-pub(super) fn mesh_ids(project: &Project) -> BTreeSet<Vec<u8>> {
-    let read = |broker| fs::read(project.store_dir(broker).join(".mesh-id")).ok();
-    [BrokerKind::Nats, BrokerKind::Amqp].into_iter().filter_map(read).collect()
+/// The IDs that a state's secret stores give to the modules' credentials.
+pub(super) struct MeshIds(BTreeSet<String>);
+
+impl MeshIds {
+    pub(super) fn of(project: &Project) -> Self {
+        let read = |broker| {
+            serde_json::from_slice(&fs::read(project.store_dir(broker).join(".mesh-id")).ok()?).ok()
+        };
+        Self([BrokerKind::Nats, BrokerKind::Amqp].into_iter().filter_map(read).collect())
+    }
+
+    /// Returns `false` only for two different meshes. A state that has lost its ID keeps its say.
+    pub(super) fn may_match(&self, other: &Self) -> bool {
+        self.0.is_empty() || other.0.is_empty() || !self.0.is_disjoint(&other.0)
+    }
 }
 
 /// What is known of the time after the backup.
@@ -195,8 +208,10 @@ impl Evidence<'_> {
         merged: &mut Merged,
     ) -> Result<()> {
         let role = broker.context().role;
-        let is_revoked_on_source = role == Role::Target
-            && stores.get(BrokerKind::Amqp)?.state(&account.name) == Some(State::Revoked);
+        let mut on_source = None;
+        if role == Role::Target {
+            on_source = stores.get(BrokerKind::Amqp)?.state(&account.name);
+        }
         let store = stores.get(broker.protocol())?;
         let login = account.login.as_str();
         let mut outcome = self.keep_later_record(broker, &account, store)?;
@@ -212,12 +227,13 @@ impl Evidence<'_> {
                     export.is_some_and(|it| !it.admits(login, store)),
                 ),
                 Role::Target => {
-                    let on_source = merged.changed.contains_key(&account.name) && !has_left_amqp;
-                    (is_revoked_on_source, on_source && outcome.is_none())
+                    let has_changed = merged.changed.contains_key(&account.name) && !has_left_amqp;
+                    (on_source == Some(State::Revoked), has_changed && outcome.is_none())
                 }
             };
             if is_revoked {
-                store.revoke(&account.login, None)?;
+                // The secret may have been replaced before that, so it must not be restorable.
+                store.force_revoke(&account.login, now())?;
                 outcome = Some(Outcome::Revoked);
             } else if is_replaced {
                 outcome = Some(issue(broker, &account, store)?);
@@ -226,9 +242,12 @@ impl Evidence<'_> {
 
         let is_in_replaced = |it: &Replaced| it.store(broker.protocol()).record(login).is_some();
         let is_certain = outcome == Some(Outcome::Issued)
-            || self.export.is_some()
+            || (role == Role::Source && self.export.is_some())
             || (self.was_current && self.replaced.as_ref().is_some_and(is_in_replaced));
-        if role != Role::Target && store.active(login).is_some() && !is_certain {
+        // A user that both brokers have is judged on the source. There, the controller has another name.
+        let is_judged =
+            on_source.is_some() || (role == Role::Target && account.name == "controller");
+        if !is_judged && store.active(login).is_some() && !is_certain {
             merged.uncertain.push(account.name.clone());
         }
         if let Some(outcome) = outcome {

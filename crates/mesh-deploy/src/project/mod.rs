@@ -420,6 +420,9 @@ pub(crate) fn check_format(dir: &Path) -> Result<()> {
     }
     FORMAT.check_dir(dir).map_err(|error| match error.kind() {
         io::ErrorKind::Unsupported => Error::refused(error, hint).at(dir),
+        io::ErrorKind::Other | io::ErrorKind::InvalidData => {
+            Error::new(ErrorKind::Storage, error, "copy the file `format` from a backup").at(dir)
+        }
         _ => Error::io(dir)(error),
     })
 }

@@ -29,7 +29,7 @@ use crate::change::Change;
 use crate::connect;
 use crate::cutover::target;
 use crate::deployment::Deployment;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::project::{BrokerKind, Project, never_applied};
 use crate::run::up::Ready;
 
@@ -126,6 +126,13 @@ impl Project {
         let idle = brokers.iter().find(|broker| broker.protocol() != active.protocol());
         if !self.default_credentials_dir().exists() {
             return Err(never_applied());
+        }
+        if deployment.is_exported() && !self.bus_dir().is_supervised()? {
+            let message =
+                "a federation that runs from `mesh bus export` has no streams or controller";
+            let hint =
+                "`mesh credential list` checks the server, and `mesh federation guards` a gateway";
+            return Err(Error::refused(message, hint));
         }
 
         let mut found = Inspection { scope, ignore_before, ..Inspection::default() };

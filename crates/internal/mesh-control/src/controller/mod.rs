@@ -21,6 +21,7 @@ mod catalog;
 mod declare;
 mod drive;
 mod inspect;
+mod keys;
 mod logs;
 mod plan;
 mod ports;
@@ -48,6 +49,7 @@ use metrics::{Unit, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
 pub use self::api::*;
+pub use self::keys::StoredKeys;
 pub use self::ports::*;
 use self::records::{BuildRecord, ControllerRecord, NodeRecord, Side, Token, Write};
 pub use self::sqlite::*;

@@ -168,9 +168,9 @@ impl Run<'_> {
 
     fn restore_backup(&mut self, index: usize) {
         self.up = None;
-        let output = self.project.ok(&[&format!("controller restore backup-{index}")]);
-        assert_contains!(output, "no old credential comes back");
-        if self.has_cutover && !self.attempt(&[APPLY], "pass --prune") {
+        let restore = format!("controller restore backup-{index}");
+        let is_restored = self.attempt(&[&restore], "finish the cutover first");
+        if is_restored && self.has_cutover && !self.attempt(&[APPLY], "pass --prune") {
             self.project.ok(&[APPLY, "--prune"]);
         }
         self.up = Some(self.project.up_without_host());
@@ -185,7 +185,13 @@ impl Run<'_> {
                     self.project.ok(&["cutover arm"]);
                 }
             }
-            "armed" => drop(self.project.ok(&["cutover switch --without mail"])),
+            "armed" => {
+                let switch = "cutover switch --without mail";
+                if !self.attempt(&[switch], "repeat `arm`") {
+                    self.project.ok(&["cutover arm"]);
+                    self.project.ok(&[switch]);
+                }
+            }
             "switched" => {
                 self.project.ok(&[&format!("cutover finish --abandon host.{node}")]);
                 self.mark(|it| it.is_amqp, Fate::Replaced);
@@ -272,7 +278,7 @@ fn sequences() -> Vec<Vec<Step>> {
     }
     let mut runner = TestRunner::new(config);
     let strategy = prop::collection::vec(step(), STEPS);
-    let count = mesh_tests::by_tier(1, 3);
+    let count = mesh_tests::by_tier(1, 2);
     Vec::from_iter((0..count).map(|_| strategy.new_tree(&mut runner).unwrap().current()))
 }
 
@@ -287,7 +293,15 @@ async fn full_tier_access_stays_closed_on_the_own_server() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_access_stays_closed_on_the_way_from_rabbitmq() {
-    for (index, steps) in sequences().into_iter().enumerate() {
+    // Chance rarely restores a backup in a phase far from its own. Backup 0 is from before `arm`.
+    let mut phases = [Step::Forward, Step::Backup].repeat(3);
+    for (backup, steps_forward) in [(2, 1), (1, 0), (3, 0), (2, 0), (1, 1), (0, 0), (2, 1), (0, 3)]
+    {
+        phases.extend([Step::Rotate(User::Module), Step::Revoke(User::Person)]);
+        phases.push(Step::RestoreBackup(backup));
+        phases.extend([Step::Forward].repeat(steps_forward));
+    }
+    for (index, steps) in [phases].into_iter().chain(sequences()).enumerate() {
         let name = format!("walk{index}").leak();
         let mesh = OnRabbit::new(name).await;
         let [listen, monitor] = mesh.project.ports.each_ref().map(Port::address);

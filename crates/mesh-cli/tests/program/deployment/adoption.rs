@@ -385,7 +385,7 @@ async fn full_tier_stopped_target_blocks_no_change_and_arm_brings_it_up_to_date(
     project.write("old.json", project.read(".mesh/cutover/credentials/away.mail.json"));
 
     shared.server.stop().await.unwrap();
-    let _up = project.up_without_host();
+    let up = project.up_without_host();
     project.edit("mail.toml", "['mail.sent']", "['mail.lost', 'mail.sent']");
     let replace = format!("node add away --replace --keys {}", project.ok(&["node keygen"]));
     let commands = [ROTATE, REVOKE, RESTORE].map(|verb| format!("{verb} mail"));
@@ -405,6 +405,11 @@ async fn full_tier_stopped_target_blocks_no_change_and_arm_brings_it_up_to_date(
     project.connect("creds/away.mail.json.move").await.unwrap();
     project.ok(&["cutover switch --without mail"]);
     assert!(!project.ok(&["apply --dry-run"]).contains("update"));
+
+    // RabbitMQ shows nothing about a user that exists only on NATS.
+    drop(up);
+    let restored = project.json(0, &["controller restore .mesh"]);
+    assert_eq!(restored["reactivated"], json!(["controller.away-edge"]));
 }
 
 /// A cluster whose owner installs a copy of the accounts file. Like the reloader of the Helm chart,

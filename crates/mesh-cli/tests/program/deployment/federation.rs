@@ -19,6 +19,7 @@ fn secured_setup_reaches_a_call_and_a_rotation() {
     let section = GUIDE.split("\n## ").find(|it| it.starts_with("A secured setup")).unwrap();
     let steps = section.split("\n### Authenticate").next().unwrap().replace("pip install", "true");
     let _terminals = follow(&project, &steps);
+    assert_contains!(project.fails(&["status --mesh guide"]), "`mesh federation guards`");
     let log = project.read("server");
     assert!(!log.contains("Permissions Violation"), "{log}");
 }

@@ -326,6 +326,7 @@ async fn outdated_copy_is_refused_until_it_is_restored() {
     let restored = copy.ok(&["controller restore .mesh"]);
     assert_contains!(restored, "issued controller.copied", "issued copied.mail", "no old");
     assert_contains!(copy.ok(&[LIST]), "host.copied: revoked,");
+    assert_contains!(copy.fails(&[RESTORE, "host.copied"]), "issues a new secret");
     copy.ok(&[APPLY]);
     project.write("new.json", copy.read(&mesh.mail_file()));
     assert!(!mesh.admits("old.json").await && mesh.admits("new.json").await);

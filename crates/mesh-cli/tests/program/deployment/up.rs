@@ -729,6 +729,19 @@ fn restore_warns_that_hosts_return_to_an_old_release() {
 }
 
 #[test]
+#[ignore = "requires a broker"]
+fn restore_warns_of_an_old_signing_key_and_a_later_enrolment() {
+    let project = Project::composed("");
+    let up = project.up_without_host();
+    project.ok(&["controller backup backup"]);
+    project.ok(&["node add n1 --keys", &project.ok(&["node keygen --host-dir machine"])]);
+    drop(up);
+    project.run(1, &["credential rotate --key signing"]);
+    let restored = project.ok(&["controller restore backup"]);
+    assert_contains!(restored, "its old signing key", "latest enrolment of n1");
+}
+
+#[test]
 fn restore_warns_of_another_mesh_and_of_another_store() {
     let project = Project::composed("");
     project.ok(&["controller backup backup"]);
@@ -753,7 +766,9 @@ fn restore_replaces_a_secret_whose_later_credential_is_lost_and_names_what_it_ca
     project.ok(&["controller backup backup"]);
     let old = project.login(MAIL_FILE);
     project.unconfirmed(&[ROTATE, "mail"]);
-    fs::remove_file(project.path(MAIL_FILE)).unwrap();
+    for lost in [MAIL_FILE, ".mesh/secrets/nats/.mesh-id"] {
+        fs::remove_file(project.path(lost)).unwrap();
+    }
     let restored = project.json(0, &["controller restore backup"]);
     assert_eq!(restored["issued"][0]["user"], "n1.mail");
     assert_ne!(project.login(MAIL_FILE), old);
