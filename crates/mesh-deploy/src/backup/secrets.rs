@@ -74,6 +74,14 @@ impl Replaced {
         dirs.into_iter().map(move |dir| dir.join(file.file_name().unwrap_or_default()))
     }
 
+    /// Such a file cannot be checked, so only its place says for which broker it is.
+    fn encrypted_credential(&self, account: &Account, broker: BrokerKind) -> Option<PathBuf> {
+        let awaits_cutover = broker == BrokerKind::Nats && self.amqp.users().next().is_some();
+        let file = account.encrypted_file();
+        let mut copies = self.copies_of(&file).filter(|copy| copy.exists());
+        copies.find(|copy| copy.starts_with(self.project.cutover_dir()) == awaits_cutover)
+    }
+
     fn credential(&self, account: &Account, broker: BrokerKind, of: &Record) -> Option<Credential> {
         let copies = self.copies_of(&account.file);
         copies.filter_map(|file| issued::read(&file, account, broker)).find(|credential| {
@@ -106,6 +114,12 @@ pub(super) struct Evidence<'a> {
     /// Whether the brokers have confirmed that the replaced directory made their latest change.
     pub(super) was_current: bool,
     pub(super) export: Option<&'a Export>,
+}
+
+/// A change after the backup, of which no record has survived.
+enum Change {
+    Revocation,
+    Rotation,
 }
 
 /// How a user differs from the backup.
@@ -217,26 +231,22 @@ impl Evidence<'_> {
         let mut outcome = self.keep_later_record(broker, &account, store)?;
 
         if store.active(login).is_some() && outcome != Some(Outcome::Issued) {
-            let export = self.export.filter(|_| !self.was_current);
-            let has_left_amqp = self.replaced.as_ref().is_some_and(|it| it.has_left_amqp);
-            let (is_revoked, is_replaced) = match role {
-                Role::Sole => (false, false),
-                Role::Source if has_left_amqp => (false, true),
-                Role::Source => (
-                    export.is_some_and(|it| !it.has_access(login)),
-                    export.is_some_and(|it| !it.admits(login, store)),
-                ),
-                Role::Target => {
-                    let has_changed = merged.changed.contains_key(&account.name) && !has_left_amqp;
-                    (on_source == Some(State::Revoked), has_changed && outcome.is_none())
-                }
+            let change = match role {
+                Role::Sole => None,
+                Role::Source => self.change_on_amqp(login, store),
+                Role::Target if on_source == Some(State::Revoked) => Some(Change::Revocation),
+                // The replaced directory has the target's latest secret, unless it has dropped the target.
+                Role::Target if outcome.is_some() || self.has_left_amqp() => None,
+                Role::Target => merged.changed.get(&account.name).map(|_| Change::Rotation),
             };
-            if is_revoked {
-                // The secret may have been replaced before that, so it must not be restorable.
-                store.force_revoke(&account.login, now())?;
-                outcome = Some(Outcome::Revoked);
-            } else if is_replaced {
-                outcome = Some(issue(broker, &account, store)?);
+            match change {
+                Some(Change::Revocation) => {
+                    // The secret may have been replaced before that, so it must not be restorable.
+                    store.force_revoke(&account.login, now())?;
+                    outcome = Some(Outcome::Revoked);
+                }
+                Some(Change::Rotation) => outcome = Some(issue(broker, &account, store)?),
+                None => {}
             }
         }
 
@@ -254,6 +264,19 @@ impl Evidence<'_> {
             merged.changed.entry(account.name.clone()).or_insert((outcome, account));
         }
         Ok(())
+    }
+
+    fn has_left_amqp(&self) -> bool {
+        self.replaced.as_ref().is_some_and(|replaced| replaced.has_left_amqp)
+    }
+
+    /// Returns what has happened on RabbitMQ to a user that is active in `store`.
+    fn change_on_amqp(&self, login: &str, store: &SecretStore) -> Option<Change> {
+        if self.has_left_amqp() {
+            return Some(Change::Rotation);
+        }
+        let export = self.export.filter(|it| !self.was_current && !it.admits(login, store))?;
+        Some(if export.has_access(login) { Change::Rotation } else { Change::Revocation })
     }
 
     /// Takes a user's record and credential from the replaced directory, if they are the later ones.
@@ -294,13 +317,8 @@ impl Evidence<'_> {
             None if later.state.is_active() => {
                 remove(&account.file)?;
                 remove(&account.encrypted_file())?;
-                let mut copies = Vec::from_iter(replaced.copies_of(&account.encrypted_file()));
-                // The target's files wait in the cutover's directory until `finish`.
-                let is_waiting =
-                    broker.protocol() == BrokerKind::Nats && replaced.amqp.users().next().is_some();
-                copies.retain(|it| it.starts_with(replaced.project.cutover_dir()) == is_waiting);
-                if let Some(copy) = copies.iter().find(|copy| copy.exists()) {
-                    issued::write(&account.encrypted_file(), &issued::read_text(copy)?)?;
+                if let Some(copy) = replaced.encrypted_credential(account, broker.protocol()) {
+                    issued::write(&account.encrypted_file(), &issued::read_text(&copy)?)?;
                 }
             }
             None => {}

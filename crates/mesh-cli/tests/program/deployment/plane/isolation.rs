@@ -52,7 +52,6 @@ fn status_says_that_a_module_of_the_same_user_reaches_the_state() {
 
 #[test]
 #[ignore = "requires a broker"]
-#[expect(clippy::print_stderr, reason = "says why the test was skipped")]
 fn module_of_another_user_reaches_neither_the_state_nor_the_admin_socket() {
     if !geteuid().is_root() {
         return eprintln!("skipped: only root can start a process as another user");
