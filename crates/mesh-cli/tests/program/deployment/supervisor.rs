@@ -152,6 +152,8 @@ fn pid_1_handles_signals_and_reaps_orphans() {
     let mut supervisor = Supervisor::spawn(command);
     supervisor.wait_for_line("live");
     let init = children(supervisor.child.id())[0];
+    // `unshare` ignores SIGTERM, so a failed test would wait for it for ever.
+    let _init = Orphan(init);
     project.ok(&[ROTATE, "n1.mail"]);
 
     let mut nsenter = Command::new("nsenter");
@@ -160,8 +162,8 @@ fn pid_1_handles_signals_and_reaps_orphans() {
     }
     nsenter.args(["--target", &init.to_string(), "--pid", "--mount", "sh", "-c", "sleep 0.1 &"]);
     assert!(nsenter.status().unwrap().success());
-    // A zombie would remain listed next to the server.
-    block_until(|| children(init).len() == 1);
+    // A zombie would remain listed next to the server and its watchdog.
+    block_until(|| children(init).len() == 2);
     signal(init, Signal::TERM);
     assert_eq!(supervisor.wait().0, Some(0));
 }
