@@ -6,13 +6,14 @@ use super::*;
 const MINIMAL: &str = "realm = 'acme.com'\nbackbone = 'memory'\nlocal = 'memory'\n";
 const SCHEMA: &str = include_str!("../../../../../docs/schema/gateway.schema.json");
 
-/// Parses the minimal file with more settings. It is open, unless those have a `default_access`.
+/// Parses the minimal file with more settings. It is open, unless those define the policy.
 fn parse(extra: &str) -> Result<GatewayConfig, Vec<ConfigError>> {
     GatewayConfig::parse(&format!("{}{extra}", start(extra)), "")
 }
 
 fn start(extra: &str) -> String {
-    let has_policy = ["default_access", "policy = "].iter().any(|key| extra.contains(key));
+    let has_policy =
+        ["default_access", "[policy]", "policy = "].iter().any(|key| extra.contains(key));
     format!("{MINIMAL}{}", if has_policy { "" } else { "policy.default_access = 'allow'\n" })
 }
 
@@ -169,7 +170,7 @@ fn invalid_endpoints_are_rejected_without_their_password() {
 #[test]
 fn all_validation_errors_are_reported_together() {
     assert_eq!(
-        errors("mailboxes = []\n[policy]\ndeny = ['a b', 'c d']"),
+        errors("mailboxes = []\npolicy.deny = ['a b', 'c d']"),
         [("mailboxes", "[]"), ("bad-path", "'a b'"), ("bad-path", "'c d'")]
     );
 }
