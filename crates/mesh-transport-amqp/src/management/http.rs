@@ -24,6 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Shorter than the 5 s after which the server may close an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(50), Duration::from_millis(250), Duration::from_secs(1)];
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 const CHECK_URL: &str = "check that the URL is that of the broker's management API";
 
@@ -100,8 +102,25 @@ impl Http {
         path: &[&str],
         query: Option<&str>,
     ) -> Result<Option<T>, TransportError> {
-        let body = self.send(Method::GET, path, query, None).await?;
+        let body = self.read(path, query).await?;
         body.map(|body| json::from_slice(&body)).transpose().map_err(|_| self.unexpected(path))
+    }
+
+    /// Repeats a read after a server error. RabbitMQ fails to list something that is being deleted:
+    /// an export of the definitions, for example, if anyone deletes a user meanwhile.
+    async fn read(
+        &self,
+        path: &[&str],
+        query: Option<&str>,
+    ) -> Result<Option<Vec<u8>>, TransportError> {
+        for delay in READ_RETRY_DELAYS {
+            match self.send(Method::GET, path, query, None).await {
+                Err(error) if error.kind() == ErrorKind::Broker && error.is_retryable() => {}
+                result => return result,
+            }
+            tokio::time::sleep(delay).await;
+        }
+        self.send(Method::GET, path, query, None).await
     }
 
     /// Reads a resource that every RabbitMQ server has.

@@ -273,6 +273,24 @@ async fn replay<T>(mut script: Vec<Value>, call: impl AsyncFnOnce(ManagementApi)
 }
 
 #[tokio::test]
+async fn only_a_read_that_fails_in_the_broker_is_repeated() {
+    for (method, statuses, succeeds) in [
+        ("GET", &[500, 500, 200][..], true),
+        ("GET", &[500; 4], false),
+        ("GET", &[400], false),
+        ("POST", &[500], false),
+    ] {
+        let entry = |status| json!({ "method": method, "path": "/api/definitions", "status": status, "body": {} });
+        let result = replay(statuses.iter().map(entry).collect(), async |api| match method {
+            "GET" => api.definitions().await.map(drop),
+            _ => api.import(&json!({})).await,
+        });
+        let expected = if succeeds { Ok(()) } else { Err(ErrorKind::Broker) };
+        assert_eq!(result.await.map_err(|error| error.kind()), expected, "{method} {statuses:?}");
+    }
+}
+
+#[tokio::test]
 async fn lavinmq_user_is_deleted_and_disconnected() {
     let open = "connections-username-after-user-delete";
     let names =
