@@ -5,18 +5,21 @@
 //! batch*. Each is still stored as an ordinary message. Batches are never sent to a cluster.
 //!
 //! ```text
-//!            MIN_EVENTS are unconfirmed
+//!            enough for a batch are unconfirmed
 //!   direct ──────────────────────────────▶ in rounds
 //!          ◀──────────────────────────────
-//!            BUSY_TIME without a batch, a failed batch, or a distant server
+//!            too few for a batch, a failed batch, or a distant server
 //! ```
 //!
 //! In `direct`, each event is sent at once. In rounds, events wait until those of the previous round
 //! are confirmed. They then leave together: as a batch if there are enough, and otherwise singly. The
-//! server is idle for one round trip between rounds, so a distant server gets its events directly.
+//! [`Pacer`] decides how many are enough, and how long a batch lingers for more. The server is idle for
+//! one round trip between rounds, so a distant server gets its events directly.
 //!
 //! No event is sent while a batch is unanswered. If the batch fails, its events can therefore be sent
 //! singly without losing their order. Each then has its own result and retries.
+
+mod pacer;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,24 +35,25 @@ use mesh_core::topology::Inbox;
 use mesh_transport_util::{InFlight, NatsVersion, deadline};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::pacer::{Linger, Pacer};
 use crate::error::error;
 use crate::jetstream::{error_code, parse_ack};
 use crate::publish::{random_id, send_single};
 use crate::session::{RESEND_INTERVAL, Session};
 
 const APPEND: Operation = Operation::Append;
-/// The server creates and syncs files for each batch, so fewer events are faster singly.
-const MIN_EVENTS: usize = 24;
 /// The limit in the server's generated configuration.
 const MAX_EVENTS: usize = 100;
 /// The server writes a batch twice, which outweighs the saved syncs if its events are large.
 const MAX_BYTES: usize = 1 << 20;
-/// How long rounds continue after a batch, whose callers publish their next events one by one.
-const BUSY_TIME: Duration = Duration::from_millis(100);
+/// How long a round waits for the single events before it.
+const SINGLES_TIMEOUT: Duration = Duration::from_millis(100);
+/// How often a busy publisher measures the round trip.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// The server idles for a round trip between rounds, so a more distant one gets events directly.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(10);
 /// How many round trips in a row must be slower. Fewer only show that a machine is busy.
@@ -66,6 +70,10 @@ pub(crate) struct Batcher {
     state: Mutex<State>,
     /// The unconfirmed events that were sent singly.
     singles: Arc<InFlight>,
+    /// Notified when [`State::expected`] events are waiting.
+    filled: Notify,
+    /// Has a lock of its own, because a single event can end while `state` is locked.
+    pacer: Mutex<Pacer>,
 }
 
 struct State {
@@ -73,7 +81,8 @@ struct State {
     waiting: VecDeque<Waiting>,
     /// Whether [`run_rounds`] is running.
     has_task: bool,
-    busy_until: Instant,
+    /// The number of events that the next batch lingers for, while it does.
+    expected: Option<usize>,
     /// When batches may be sent, or `None` for never.
     allowed_from: Option<Instant>,
     /// The number of consecutive slow round trips, and when to measure the next.
@@ -102,12 +111,17 @@ impl Batcher {
         let state = State {
             waiting: VecDeque::new(),
             has_task: false,
-            busy_until: now,
+            expected: None,
             allowed_from: (is_safe && server.cluster.is_none()).then_some(now),
             slow_round_trips: 0,
             measure_at: now,
         };
-        Self { state: Mutex::new(state), singles: Arc::default() }
+        Self {
+            state: Mutex::new(state),
+            singles: Arc::default(),
+            filled: Notify::new(),
+            pacer: Mutex::new(Pacer::new(now)),
+        }
     }
 }
 
@@ -115,14 +129,13 @@ impl State {
     /// Returns whether events should wait for a round, and keeps the server's distance current.
     fn uses_rounds(&mut self, session: &Arc<Session>, runtime: &Handle) -> bool {
         let now = Instant::now();
-        if session.batcher.singles.active() + self.waiting.len() >= MIN_EVENTS {
-            self.busy_until = now + BUSY_TIME;
-        }
-        if now >= self.busy_until || self.allowed_from.is_none_or(|from| now < from) {
+        let Batcher { singles, pacer, .. } = &session.batcher;
+        let is_busy = singles.active() + self.waiting.len() >= pacer.lock().min_events(now);
+        if !is_busy || self.allowed_from.is_none_or(|from| now < from) {
             return false;
         }
         if now >= self.measure_at {
-            self.measure_at = now + BUSY_TIME;
+            self.measure_at = now + MEASURE_INTERVAL;
             let session = Arc::clone(session);
             runtime.spawn(async move {
                 // A barrier does not wait for the server's disk.
@@ -155,7 +168,7 @@ pub(crate) async fn send(
     deadline: Instant,
     maybe_stored: &mut bool,
 ) -> Ack {
-    let Batcher { state, singles } = &session.batcher;
+    let Batcher { state, singles, filled, .. } = &session.batcher;
     let queued = {
         let mut state = state.lock();
         let must_wait =
@@ -164,6 +177,9 @@ pub(crate) async fn send(
             let (caller, sent) = oneshot::channel();
             state.waiting.retain(|event| !event.caller.is_closed());
             state.waiting.push_back(Waiting { message: build(), deadline, caller });
+            if state.expected.is_some_and(|expected| state.waiting.len() >= expected) {
+                filled.notify_waiters();
+            }
             if !std::mem::replace(&mut state.has_task, true) {
                 runtime.spawn(run_rounds(Arc::clone(session)));
             }
@@ -172,7 +188,7 @@ pub(crate) async fn send(
     };
     let Some(queued) = queued else {
         let _single = singles.begin();
-        return send_single(session, build, subject, deadline).await;
+        return send_timed(session, build, subject, deadline).await;
     };
     let Ok(Ok(sent)) = timeout_at(deadline, queued).await else {
         return Err(error(ErrorKind::TimedOut, APPEND, subject));
@@ -181,23 +197,25 @@ pub(crate) async fn send(
     sent.ack.await
 }
 
-/// Runs until no event is waiting.
+/// Runs until no event is waiting or expected.
 async fn run_rounds(session: Arc<Session>) {
-    let Batcher { state, singles } = &session.batcher;
+    let Batcher { state, singles, pacer, .. } = &session.batcher;
     let runtime = Handle::current();
+    let mut started = Instant::now();
     loop {
         let uses_rounds = state.lock().uses_rounds(&session, &runtime);
-        if uses_rounds {
+        if uses_rounds && !singles.is_idle() {
             // A single event stays unconfirmed if the server ignores it or its caller is not polled.
-            let _ = timeout(BUSY_TIME, singles.wait_until_idle()).await;
+            let _ = timeout(SINGLES_TIMEOUT, singles.wait_until_idle()).await;
             // The callers of the last round may have further events.
             tokio::task::yield_now().await;
+            started = Instant::now();
         }
         let batch = {
             let mut state = state.lock();
             state.waiting.retain(|event| !event.caller.is_closed());
             let size = state.batch_size(&session);
-            if !uses_rounds || size < MIN_EVENTS {
+            if !uses_rounds || size < pacer.lock().min_events(started) {
                 // The lock keeps a new event from passing these.
                 state.waiting.drain(..).for_each(|event| start_single(&session, event, false));
                 state.has_task = false;
@@ -205,22 +223,46 @@ async fn run_rounds(session: Arc<Session>) {
             }
             Vec::from_iter(state.waiting.drain(..size))
         };
-        commit(&session, batch).await;
+        let next = commit(&session, batch, started).await;
+        started = Instant::now();
+        match next {
+            Some(next) => linger(&session, next).await,
+            None => tokio::task::yield_now().await,
+        }
     }
 }
 
-/// Sends a batch, and passes a result to each of its callers.
-async fn commit(session: &Arc<Session>, batch: Vec<Waiting>) {
-    let state = &session.batcher.state;
+/// Waits for the events that the callers of the last round are expected to publish.
+async fn linger(session: &Session, Linger { events, until }: Linger) {
+    let Batcher { state, filled, pacer, .. } = &session.batcher;
+    let expected = events.min(MAX_EVENTS);
+    let filled = filled.notified();
+    let is_full = {
+        let mut state = state.lock();
+        state.expected = Some(expected);
+        state.waiting.len() >= expected || state.batch_size(session) < state.waiting.len()
+    };
+    let has_filled = is_full || timeout_at(until, filled).await.is_ok();
+    state.lock().expected = None;
+    pacer.lock().record_linger(has_filled);
+}
+
+/// Sends the batch of the round that began at `started`, and passes a result to each of its callers.
+async fn commit(session: &Arc<Session>, batch: Vec<Waiting>, started: Instant) -> Option<Linger> {
+    let Batcher { state, pacer, .. } = &session.batcher;
+    let sent = Instant::now();
     match send_batch(session, &batch).await {
         Ok(last) => {
-            state.lock().busy_until = deadline(BUSY_TIME);
+            let callers = batch.len() + state.lock().waiting.len();
             // The events of a batch have consecutive sequence numbers.
             let first = last.sequence.saturating_sub(batch.len() as u64) + 1;
             for (sequence, event) in (first..=last.sequence).zip(batch) {
                 let ack = ready(Ok(PublishAck { sequence, ..last.clone() })).boxed();
                 let _ = event.caller.send(Sent { ack, maybe_stored: false });
             }
+            let (mut pacer, now) = (pacer.lock(), Instant::now());
+            pacer.record_batch(now - started, now);
+            pacer.next_linger(callers, now - sent, now)
         }
         Err(error) => {
             tracing::debug!(%error, "a batch failed; sending its events singly");
@@ -231,6 +273,7 @@ async fn commit(session: &Arc<Session>, batch: Vec<Waiting>) {
             for event in batch.into_iter().filter(is_awaited) {
                 start_single(session, event, !is_refusal(&error));
             }
+            None
         }
     }
 }
@@ -272,6 +315,19 @@ fn is_refusal(error: &TransportError) -> bool {
     }
 }
 
+/// Sends an event singly, and tells the pacer how long that took.
+async fn send_timed(
+    session: &Session,
+    build: impl Fn() -> OutboundMessage + Send + Sync,
+    subject: &str,
+    deadline: Instant,
+) -> Ack {
+    let (sent, position) = (Instant::now(), session.batcher.singles.active());
+    let ack = send_single(session, build, subject, deadline).await?;
+    session.batcher.pacer.lock().record_single(sent.elapsed(), position);
+    Ok(ack)
+}
+
 /// Sends an event singly, and leaves the wait for its acknowledgement to its caller.
 fn start_single(session: &Arc<Session>, event: Waiting, maybe_stored: bool) {
     let Waiting { message, deadline, caller } = event;
@@ -279,7 +335,7 @@ fn start_single(session: &Arc<Session>, event: Waiting, maybe_stored: bool) {
     let session = Arc::clone(session);
     let mut ack: BoxFuture<'_, _> = Box::pin(async move {
         let _single = single;
-        send_single(&session, || message.clone(), &message.subject, deadline).await
+        send_timed(&session, || message.clone(), &message.subject, deadline).await
     });
     // The first poll queues the message. The callers' tasks could run in any order.
     if let Some(result) = unconstrained(&mut ack).now_or_never() {
