@@ -1,9 +1,13 @@
 //! Group commit. `durability` kills the server during batches.
 
+use std::fs::File;
 use std::ops::Range;
+use std::path::PathBuf;
 
 use futures_util::future::{join_all, try_join_all};
 use mesh_core::port::{AppendAck, AppendOptions};
+use mesh_server::Version;
+use mesh_server::supervisor::Staging;
 use mesh_testkit::fixtures::message;
 use mesh_tests::servers::Direction;
 use mesh_tests::servers::nats::RawNats;
@@ -19,6 +23,19 @@ pub(crate) async fn start_observing(fixture: &Fixture, client: &Client) -> RawNa
     observer.subscribe(EVENT, None).await.unwrap();
     observer.flush().await.unwrap();
     observer
+}
+
+/// Does what the supervisor does for its server.
+pub(crate) async fn stage_in_memory(fixture: &Fixture) -> Option<Staging> {
+    let varz = fixture.server.varz().await.unwrap();
+    let version = Version::parse(varz["version"].as_str().unwrap()).unwrap();
+    let mut staging = Staging::prepare(&fixture.server.store_dir(), version)?;
+    staging.check();
+    Some(staging)
+}
+
+fn stream_dir(fixture: &Fixture) -> PathBuf {
+    fixture.server.store_dir().join("jetstream/MESH/streams/EVENTS")
 }
 
 async fn saw_batch(observer: &mut RawNats) -> bool {
@@ -109,6 +126,64 @@ async fn batch_whose_confirmation_is_lost_is_stored_once() {
     tokio::join!(store_in_order(&client, 2..100), disconnect);
     assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
     assert_eq!(stored_count(fixture.address()).await, 99);
+}
+
+/// A power failure can leave a part of a batch in the stream, and always empties the staging.
+#[tokio::test]
+async fn batch_that_is_cut_short_without_its_staging_is_completed_once() {
+    let fixture = Fixture::with_config(config().sync_always(), consumer_config(NEVER)).await;
+    let Some(staging) = stage_in_memory(&fixture).await else { return };
+    let (proxy, client) = fixture.connect_proxied(options()).await;
+    client.append(1).await;
+    proxy.stall(Direction::ToClient);
+    let power_failure = async {
+        wait_until(async || stored_count(fixture.address()).await == 99).await;
+        fixture.server.kill().unwrap();
+        assert!(stream_dir(&fixture).join("batches").is_symlink());
+        drop(staging);
+        let block =
+            File::options().write(true).open(stream_dir(&fixture).join("msgs/1.blk")).unwrap();
+        block.set_len(block.metadata().unwrap().len() / 2).unwrap();
+        fixture.server.start().await.unwrap();
+        assert!(fixture.server.log().contains("Failed restoring partial batch"));
+        proxy.cut().await;
+        proxy.resume();
+    };
+    // Concurrent publishes have no order, and after a reconnect each is repeated on its own.
+    let (acks, ()) = tokio::join!(burst(&client, 2..100), power_failure);
+    assert_eq!(stored_count(fixture.address()).await, 99);
+    let stream = jetstream(fixture.address()).await.get_stream("EVENTS").await.unwrap();
+    for (id, ack) in (2..100).zip(acks) {
+        let AppendAck { sequence, duplicate, .. } = ack.unwrap();
+        let stored = stream.get_raw_message(sequence.unwrap()).await.unwrap();
+        assert_eq!((stored.payload, duplicate), (id.to_string().into(), false));
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn batch_that_overflows_its_tmpfs_is_sent_singly() {
+    use std::process::Stdio;
+
+    use tokio::io::AsyncReadExt as _;
+
+    // The server reaches the mount through the process that holds it.
+    let mut holder = tokio::process::Command::new("unshare");
+    let script = "mount -t tmpfs -o size=12k tmpfs /dev/shm && echo && read -r _";
+    holder.args(["--user", "--map-root-user", "--mount", "sh", "-c", script]);
+    let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    if holder.stdout.take().unwrap().read_u8().await.is_err() {
+        return assert_ne!(std::env::var("MESH_NAMESPACES").as_deref(), Ok("required"));
+    }
+    let fixture = Fixture::start().await;
+    let tmpfs = format!("/proc/{}/root/dev/shm", holder.id().unwrap());
+    std::os::unix::fs::symlink(tmpfs, stream_dir(&fixture).join("batches")).unwrap();
+    let client = fixture.connect("mail").await;
+    let mut observer = start_observing(&fixture, &client).await;
+    store_in_order(&client, 2..120).await;
+    assert_eq!(saw_batch(&mut observer).await, supports_batches(&fixture.server).await);
+    let stream = jetstream(fixture.address()).await.get_stream("EVENTS").await.unwrap();
+    assert!(stream.get_raw_message(119).await.unwrap().headers.get("Nats-Batch-Id").is_none());
 }
 
 #[tokio::test]

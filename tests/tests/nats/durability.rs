@@ -1,31 +1,37 @@
 //! Server failures under load: every event is stored once and delivered at least once.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 
+use crate::nats::batches::stage_in_memory;
 use crate::nats::fixture::*;
 
 const ACK_WAIT: Duration = Duration::from_secs(2);
 
-/// Publishes and consumes `events` events, and injects `faults` faults at even intervals.
+/// Publishes and consumes `events` events, and injects `faults` faults at even intervals. Each event
+/// must arrive at the position that its publisher was told.
 async fn run_with_faults(fixture: &Fixture, events: u64, faults: u64, fault: impl AsyncFn()) {
     let mut deliveries = fixture.connect("mail").await.consume(fixture.consumer_config, 256).await;
     let clients = [fixture.connect("one").await, fixture.connect("two").await];
     let appended = AtomicU64::new(0);
+    let confirmed = Mutex::new(HashMap::new());
     let append = async |id: u64| {
-        clients[id as usize % 2].append(id).await;
+        let ack = clients[id as usize % 2].try_append(EVENT, &id.to_string(), TIMEOUT).await;
+        confirmed.lock().insert(id.to_string(), ack.unwrap().sequence);
         appended.fetch_add(1, Ordering::Relaxed);
     };
     let consuming = async {
-        let mut seen = HashSet::new();
+        let mut seen = HashMap::new();
         while (seen.len() as u64) < events {
             let delivery = next(&mut deliveries).await;
-            seen.insert(payload_text(delivery.message()));
+            seen.insert(payload_text(delivery.message()), delivery.info().sequence);
             // A lost ack only causes a redelivery.
             let _ = delivery.ack().await;
         }
+        seen
     };
     let injecting = async {
         for number in 1..=faults {
@@ -34,15 +40,24 @@ async fn run_with_faults(fixture: &Fixture, events: u64, faults: u64, fault: imp
             fault().await;
         }
     };
-    tokio::join!(stream::iter(0..events).for_each_concurrent(128, append), consuming, injecting);
+    let ((), seen, ()) = tokio::join!(
+        stream::iter(0..events).for_each_concurrent(128, append),
+        consuming,
+        injecting
+    );
     assert_eq!(stored_count(fixture.address()).await, events);
+    assert!(seen == confirmed.into_inner(), "an event has moved");
 }
 
 async fn kill_repeatedly(events: u64, kills: u64) {
     let fixture = Fixture::with_config(config().sync_always(), consumer_config(ACK_WAIT)).await;
+    let staging = Mutex::new(stage_in_memory(&fixture).await);
     let kill = async || {
         fixture.server.kill().unwrap();
+        staging.lock().take();
         fixture.server.start().await.unwrap();
+        let new = stage_in_memory(&fixture).await;
+        *staging.lock() = new;
     };
     run_with_faults(&fixture, events, kills, kill).await;
 

@@ -41,7 +41,9 @@ pub struct NatsVersion {
 }
 
 impl NatsVersion {
-    const fn release(major: u32, minor: u32, patch: u32) -> Self {
+    /// Returns the version of a release.
+    #[must_use]
+    pub const fn release(major: u32, minor: u32, patch: u32) -> Self {
         Self { numbers: (major, minor, patch), is_release: true }
     }
 

@@ -28,7 +28,9 @@ mod memory;
 mod process;
 mod run;
 mod server;
+mod staging;
 
 pub use process::ExitStatus;
 pub use run::{Command, Event, Settings, Shutdown, StartError, Supervisor};
 pub use server::{LogSink, Program, ProgramError};
+pub use staging::Staging;

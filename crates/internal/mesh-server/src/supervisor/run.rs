@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
+use futures_util::future::OptionFuture;
 use mesh_core::port::Clock;
 use mesh_manifest::ClusterMember;
 use rustix::process::Signal;
@@ -20,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::lint::{Lint, changes_needing_restart};
 use super::process::{ExitStatus, Reaper};
 use super::server::{LogSink, Program, ReloadError, Server};
+use super::staging::Staging;
 use crate::cluster::{AdminListener, read_member};
 use crate::conf::{Conf, block};
 use crate::dir::{
@@ -300,6 +302,7 @@ pub struct Supervisor<'a> {
     is_member: bool,
     /// The task of a cluster member's admin endpoint.
     admin: JoinSet<()>,
+    staging: Option<Staging>,
     running: Config,
     /// The last content of `active.pem`.
     certificate: Vec<u8>,
@@ -348,7 +351,8 @@ impl<'a> Supervisor<'a> {
             return Err(StartError::AddressInUse(varz.server_name, running.monitor));
         }
         let mut streams_lock = None;
-        if let Some(store) = configured_path(&running.parsed, &dir, "jetstream", "store_dir") {
+        let store = configured_path(&running.parsed, &dir, "jetstream", "store_dir");
+        if let Some(store) = store.clone() {
             match create_dir(&store).and_then(|()| try_lock(&store.join(STREAMS_LOCK))) {
                 Ok(lock) => streams_lock = Some(lock.ok_or(StartError::StoreInUse(store))?),
                 Err(error) => running.warnings.push(format!("cannot lock the store: {error}")),
@@ -356,6 +360,9 @@ impl<'a> Supervisor<'a> {
         }
 
         let listener = bind_admin_endpoint(&dir).await?;
+        let staging = store.and_then(|store| Staging::prepare(&store, settings.program.version));
+        // A cluster gets no batches.
+        let staging = staging.filter(|_| listener.is_none());
         write_private(&dir.running_file(), &running.bytes)?;
         let certificate = read_file(&dir.certificate_file())?.unwrap_or_default();
         let locks = (server_lock, streams_lock);
@@ -376,6 +383,7 @@ impl<'a> Supervisor<'a> {
             confirmed: true,
             is_member: listener.is_some(),
             admin: JoinSet::new(),
+            staging,
             settings,
             clock,
             dir_id,
@@ -392,7 +400,15 @@ impl<'a> Supervisor<'a> {
 
     /// Applies each new composed file until the server exits or [`Command::Stop`] arrives. Closing
     /// the channel also stops the server.
-    pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) -> Shutdown {
+    pub async fn run(mut self, commands: mpsc::Receiver<Command>) -> Shutdown {
+        let staging = OptionFuture::from(self.staging.take().map(Staging::maintain));
+        tokio::select! {
+            Some(never) = staging => never,
+            shutdown = self.supervise(commands) => shutdown,
+        }
+    }
+
+    async fn supervise(mut self, mut commands: mpsc::Receiver<Command>) -> Shutdown {
         let mut force = false;
         let mut next_poll = Instant::now();
         loop {

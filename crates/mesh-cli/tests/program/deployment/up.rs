@@ -438,12 +438,16 @@ async fn restart_moves_the_bus_and_its_credentials_to_a_new_port() {
 
 #[test]
 #[ignore = "requires a broker"]
-fn running_server_has_a_memory_limit_and_apply_turns_its_batches_off() {
+fn running_server_has_a_memory_limit_and_staging_and_apply_turns_its_batches_off() {
     let project = Project::initialised();
     let _up = project.up();
     assert_contains!(get(&project.ports[1], "/varz"), "gomemlimit");
     let streams = || get(&project.ports[1], "/jsz?streams=true&config=true");
     assert_contains!(streams(), "allow_atomic");
+    if cfg!(target_os = "linux") {
+        let link = project.path(".mesh/bus/jetstream/jetstream/BUS/streams/EVENTS/batches");
+        block_until(|| link.is_symlink());
+    }
     project.edit("mesh.toml", "[bus.events]", "[bus.events]\nbatches = false");
     assert_contains!(project.ok(&["apply"]), "bus.events.batches");
     assert!(!streams().contains("allow_atomic"));
