@@ -97,6 +97,8 @@ export interface ServiceOptions extends ConnectOptions {
   /** The settings of a manifest's `[delivery]` table. Durations are text, such as `30s`. */
   delivery?: {
     ordered?: boolean;
+    /** Whether every process of the service uses the same durable store, which makes an ordered key faster. */
+    shared_store?: boolean;
     handler_timeout?: string;
     /** How long {@link Service.close} waits for running handlers. A host honours it. Default: `8s`. */
     shutdown_timeout?: string;

@@ -21,6 +21,7 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
             "handler_timeout",
             "shutdown_timeout",
             "ordered",
+            "shared_store",
         ],
     );
     let mut settings = DeliverySettings::default();
@@ -38,6 +39,7 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
     settings.max_in_flight =
         table.get("max_in_flight").integer(1..=DeliverySettings::MAX_IN_FLIGHT.into());
     settings.ordered = table.get("ordered").bool().unwrap_or(settings.ordered);
+    settings.shared_store = table.get("shared_store").bool().unwrap_or(settings.shared_store);
     settings.handler_timeout = table
         .get("handler_timeout")
         .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)

@@ -200,6 +200,10 @@ impl DedupStore for PostgresStore {
         self.call(Action::Stop, run, RunHistory::default()).await.map(drop)
     }
 
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     fn location(&self) -> String {
         self.location.clone()
     }

@@ -121,6 +121,9 @@ fn delivery_section(delivery: DeliverySettings) -> Section {
     if delivery.ordered {
         section.push(("ordered", true.into()));
     }
+    if delivery.shared_store {
+        section.push(("shared_store", true.into()));
+    }
     section
 }
 

@@ -389,6 +389,19 @@ impl<S: Send + Sync + 'static> Service<S> {
         self
     }
 
+    /// Declares that every process of the service uses the same durable store, as those on one machine
+    /// do. An ordered key then need not wait until NATS has confirmed each acknowledgement. If the
+    /// stores differ after all, a repeat can follow a newer event. PostgreSQL needs no declaration.
+    ///
+    /// ```
+    /// # use mesh_service::Service;
+    /// let stock: Service = Service::new("stock").shared_store();
+    /// ```
+    pub fn shared_store(mut self) -> Self {
+        self.declared.delivery.shared_store = true;
+        self
+    }
+
     /// Adds a component that starts and stops with the service.
     ///
     /// ```

@@ -39,6 +39,10 @@ impl DedupStore for Store {
         self.0.window()
     }
 
+    fn is_shared(&self) -> bool {
+        self.0.is_shared()
+    }
+
     fn location(&self) -> String {
         self.0.location()
     }

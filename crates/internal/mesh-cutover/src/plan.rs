@@ -225,7 +225,7 @@ impl Cutover {
         let text = format!("a crashed reader's events return after {:?}", config.ack_wait);
         changes.add("ack-wait", name, text + ", not when its connection closes");
         if config.ordered {
-            let text = "each ordering key handles at most one event per round trip to the target";
+            let text = "without a shared store, each ordering key handles one event per round trip";
             changes.add("key-rate", name, text);
         }
     }

@@ -24,6 +24,10 @@ pub struct DeliverySettings {
     /// Whether one process handles the events while the others stand by. Ordering by key requires
     /// this. Default: `false`.
     pub ordered: bool,
+    /// Whether every process of the module uses the same durable deduplication store. An ordered key
+    /// then need not wait until NATS has confirmed an acknowledgement. A PostgreSQL store implies
+    /// this. Default: `false`.
+    pub shared_store: bool,
     /// How long a handler may run before it is cancelled, which counts as a failure. From 10 ms to
     /// 24 hours. Default: 5 minutes.
     pub handler_timeout: Duration,
@@ -60,6 +64,7 @@ impl Default for DeliverySettings {
             retry: RetryPolicy::default(),
             max_in_flight: None,
             ordered: false,
+            shared_store: false,
             handler_timeout: Duration::from_secs(5 * 60),
             shutdown_timeout: Duration::from_secs(8),
         }

@@ -175,6 +175,12 @@ pub trait DedupStore: Send + Sync + fmt::Debug {
     /// Returns how long a record is kept, unless the store reaches its capacity.
     fn window(&self) -> Duration;
 
+    /// Returns whether every process that takes over from this one sees its records. An ordered key
+    /// then need not wait until NATS has confirmed an acknowledgement. Default: `false`.
+    fn is_shared(&self) -> bool {
+        false
+    }
+
     /// Returns where the records are kept, such as a file's path. It is logged, so it must not
     /// contain a secret. Default: the name of the type.
     fn location(&self) -> String {

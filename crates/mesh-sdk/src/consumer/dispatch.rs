@@ -17,7 +17,7 @@
 //! |---|---|---|
 //! | 1 | A handler is free, and less than 64 MiB is held ([`HandlerPool`]) | A waiting event delays no other, and a busy process leaves events to its replicas |
 //! | 2 | Each matching entry of `consumes` has a handler, or startup is over ([`Registry`]) | No handler misses the backlog by being registered second |
-//! | 3 | The earlier events of the key are settled ([`Ticket`]) | First runs follow stream order |
+//! | 3 | The earlier events of the key are settled, or a shared store has their success ([`Ticket`]) | First runs follow stream order, and no repeat follows a newer event |
 //! | 4 | The store has recorded the start ([`Runner`]) | A success is not repeated, and a crash is counted |
 //! | 5 | The broker is closing, or the delivery is revoked; this ends every wait | No event starts that another process may hold, and no attempt is used |
 //! | 6 | The broker has stored the failure record | A failed event is never just dropped |
@@ -77,6 +77,8 @@ pub(super) struct Dispatcher {
     pub(super) runner: Runner,
     /// Whether the broker can delay a redelivery.
     has_delayed_nak: bool,
+    /// Whether the process that takes over would skip the events that have succeeded here.
+    has_shared_store: bool,
 
     pub(super) registry: Arc<Registry>,
     /// The monotonic time at which [`STARTUP`] ends.
@@ -112,6 +114,7 @@ impl Dispatcher {
         let consumes = EventPattern::minimal_filters(&settings.consumes);
         Ok(Self {
             pool: Arc::new(HandlerPool::new(settings.concurrency, Arc::clone(clock))),
+            has_shared_store: settings.delivery.shared_store || runner.has_shared_store(),
             runner,
             clock: Arc::clone(clock),
             has_delayed_nak: capabilities.has(Capability::DelayedNak),
@@ -181,7 +184,7 @@ impl Dispatcher {
             .and_then(|queued| self.failing_keys.lock().take_arrival(&queued.decoded))
             .unwrap_or_else(|| self.clock.monotonic());
 
-        // The tickets in `matches` are held until the event is settled.
+        // The tickets in `matches` keep the next events of their keys waiting.
         let mut matches = Vec::new();
         let mut task = Task { delivery: &delivery, slot: &slot, permit, arrival, is_repeat };
         let work = async {
@@ -204,8 +207,17 @@ impl Dispatcher {
         // The permit is held until the acknowledgement is queued, so that an event that runs alone
         // can flush it.
         let Task { permit: _permit, .. } = task;
+        let is_safe_to_repeat = self.has_shared_store && matches!(decision, Ok(AckKind::Ack));
         let settle = delivery.settle(decision.unwrap_or(REQUEUE));
-        let settled = with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle).await;
+        let settle = with_timeout(&*self.clock, DEFAULT_TIMEOUT, Operation::Settle, settle);
+        // NATS takes a round trip to confirm an ordered acknowledgement. The keys wait for that only
+        // if a redelivery could run the handler again.
+        let release_keys = async {
+            if is_safe_to_repeat {
+                matches.clear();
+            }
+        };
+        let (settled, ()) = tokio::join!(biased; settle, release_keys);
         // A released event is redelivered even if its nak is lost, so that needs no warning.
         if let Err(error) = settled
             && outcome == Outcome::Finished

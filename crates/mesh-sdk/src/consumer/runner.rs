@@ -351,6 +351,10 @@ impl Runner {
         }
     }
 
+    pub(super) fn has_shared_store(&self) -> bool {
+        self.store.is_shared()
+    }
+
     pub(super) fn is_outage(&self) -> bool {
         self.outage.lock().recent_runs().is_outage(self.clock.monotonic())
     }

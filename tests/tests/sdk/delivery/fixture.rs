@@ -316,6 +316,17 @@ impl Journal {
         early
     }
 
+    /// Returns the events that started again after the next event of their key.
+    pub(super) fn overtaken(&self) -> Vec<u64> {
+        let mut started = BTreeSet::new();
+        let is_overtaken = |&(_, record): &(_, Record)| {
+            let Record::Started { event, .. } = record else { return None };
+            started.insert(event);
+            started.contains(&(event + KEYS)).then_some(event)
+        };
+        self.records.iter().filter_map(is_overtaken).collect()
+    }
+
     /// Returns the total number of handler runs.
     pub(super) fn runs(&self) -> usize {
         self.started_by.values().sum()

@@ -136,8 +136,20 @@ enum Fault {
     KillServer,
 }
 
-/// Runs two replicas with separate stores through evenly spaced faults. One key keeps failing.
-async fn order_survives(kind: Kind, events: u64, delay: Duration, faults: &[Fault]) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stores {
+    Separate,
+    Shared,
+}
+
+/// Runs two replicas through evenly spaced faults. One key keeps failing.
+async fn order_survives(
+    kind: Kind,
+    stores: Stores,
+    events: u64,
+    delay: Duration,
+    faults: &[Fault],
+) {
     fn work(number: u64) -> Work {
         match number {
             _ if number % 1000 == 7 => Work::Fail,
@@ -145,9 +157,10 @@ async fn order_survives(kind: Kind, events: u64, delay: Duration, faults: &[Faul
             _ => Work::Take(number % 7),
         }
     }
-    let delivery = &format!("ordered = true\n{QUICK_RETRIES}");
+    let is_shared = stores == Stores::Shared;
+    let delivery = &format!("ordered = true\nshared_store = {is_shared}\n{QUICK_RETRIES}");
     let mut fixture = Fixture::start(kind, Setup { delivery, ..Setup::default() }).await;
-    let replica = Options { own_store: true, ..slowed_by(delay) };
+    let replica = Options { own_store: !is_shared, ..slowed_by(delay) };
     let publisher = tokio::spawn(fixture.publish(events, 0, work));
     let first = fixture.spawn(replica);
     fixture.run_until_started(first).await;
@@ -176,6 +189,9 @@ async fn order_survives(kind: Kind, events: u64, delay: Duration, faults: &[Faul
     fixture.finish(events, &bad).await;
     publisher.await.unwrap();
     assert_eq!(fixture.journal.out_of_order(&bad), [0_u64; 0]);
+    if is_shared {
+        assert_eq!(fixture.journal.overtaken(), [0_u64; 0]);
+    }
 }
 
 async fn kill_server(server: &Server, index: usize) {
@@ -191,22 +207,27 @@ async fn kill_server(server: &Server, index: usize) {
 on_servers!(order_survives_deployments_kills_and_restarts);
 async fn order_survives_deployments_kills_and_restarts(kind: Kind) {
     let faults = [Fault::RollingDeployment, Fault::CutConnections, Fault::Kill, Fault::Restart];
-    order_survives(kind, 600, Duration::from_millis(100), &faults).await;
+    order_survives(kind, Stores::Separate, 600, Duration::from_millis(100), &faults).await;
 }
 
-async fn order_survives_every_fault(kind: Kind) {
+async fn order_survives_every_fault(kind: Kind, stores: Stores) {
     use Fault::{CutConnections, Kill, KillServer, Restart, RollingDeployment};
     let faults = [RollingDeployment, CutConnections, Kill, KillServer, Restart].repeat(4);
     let events = mesh_tests::by_tier(10_000, 50_000);
-    order_survives(kind, events, Duration::from_millis(5), &faults).await;
+    order_survives(kind, stores, events, Duration::from_millis(5), &faults).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_tier_order_survives_every_fault_on_one_server() {
-    order_survives_every_fault(Kind::Nats).await;
+    order_survives_every_fault(Kind::Nats, Stores::Separate).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_order_survives_every_fault_with_a_shared_store() {
+    order_survives_every_fault(Kind::Nats, Stores::Shared).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_tier_order_survives_every_fault_on_a_cluster() {
-    order_survives_every_fault(Kind::Cluster).await;
+    order_survives_every_fault(Kind::Cluster, Stores::Separate).await;
 }
