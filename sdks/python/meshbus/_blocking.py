@@ -29,7 +29,7 @@ from ._broker import (
     sending,
 )
 from ._errors import MeshError, TimedOutError, from_response
-from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, request_line
+from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, parse_line, request_line
 from ._types import Context, Published
 
 if TYPE_CHECKING:
@@ -266,7 +266,7 @@ class _Connection:
         with io.BufferedReader(cast(io.RawIOBase, self._process.stdout)) as output:
             try:
                 while (line := output.readline()).endswith(b"\n"):
-                    message = json.loads(line)
+                    message = parse_line(line)
                     if "error" in message:
                         self._pending.pop(message["id"]).set_exception(from_response(message["error"]))
                     elif "result" in message:

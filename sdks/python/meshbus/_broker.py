@@ -27,7 +27,7 @@ from ._runtime import Message, Runtime
 from ._tracing import span
 from ._types import Context, Event, EventHandler, Health, Published, Subscription, ToolCall, ToolHandler
 
-PROTOCOL = 3
+PROTOCOL = 4
 DEFAULT_GRACE = 10
 MAX_ERROR_LENGTH = 4096
 # A wrapper such as `uv run` may pass on a Ctrl-C that this process has also received, within this many seconds.

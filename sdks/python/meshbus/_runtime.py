@@ -15,6 +15,8 @@ from typing import Any, Generic, TypeVar
 from ._errors import MeshError, RuntimeExitedError, TimedOutError, TooLargeError, from_response
 
 MAX_LINE_BYTES = 8 << 20
+# What precedes a detached body.
+SEPARATOR = b"\x1f"
 # The limit for unanswered publishes, and for calls. The runtime then never has to stop reading.
 WINDOW = 256
 # How many seconds another thread waits for the broker's event loop to begin an operation.
@@ -65,9 +67,28 @@ def request_line(request_id: int, method: str, params: Message) -> bytes:
     return _line({"jsonrpc": "2.0", "id": request_id, "method": method, "params": params})
 
 
+def parse_line(line: bytes) -> Message:
+    text, separator, body = line.partition(SEPARATOR)
+    message: Message = json.loads(text)
+    if separator:
+        message[_content_key(message)]["body"] = body[:-1].decode()
+    return message
+
+
+def _content_key(message: Message) -> str:
+    return "params" if "method" in message else "result"
+
+
 def _line(message: Message) -> bytes:
+    key = _content_key(message)
+    body = message.get(key, {}).get("body")
     try:
-        line = _ENCODER.encode(message).encode() + b"\n"
+        if isinstance(body, str) and "\n" not in body:
+            message = message | {key: message[key].copy()}
+            del message[key]["body"]
+            line = b"".join([_ENCODER.encode(message).encode(), SEPARATOR, body.encode(), b"\n"])
+        else:
+            line = _ENCODER.encode(message).encode() + b"\n"
     except (TypeError, ValueError) as error:
         raise MeshError("invalid", f"cannot serialise an argument: {error}") from error
     if len(line) > MAX_LINE_BYTES:
@@ -151,7 +172,7 @@ class Runtime:
         reason = MeshError("closed", f"the broker's event loop has stopped; {NEEDS_OWN_LOOP}")
         try:
             while (line := await self._stdout.readline()).endswith(b"\n"):
-                message = json.loads(line)
+                message = parse_line(line)
                 if "method" in message:
                     on_request(message)
                 elif "error" in message:

@@ -26,6 +26,7 @@ from meshbus import (
     Broker,
     Event,
     MeshError,
+    RawJson,
     Retry,
     RuntimeExitedError,
     Service,
@@ -94,7 +95,7 @@ class ClientTest(unittest.IsolatedAsyncioTestCase):
             return raised.exception.failure
 
         broker, peer = await self.start()
-        for data in [{1}, "\ud800"]:
+        for data in [{1}, "\ud800", RawJson("1\x1f2"), RawJson("1\n2")]:
             with self.assertRaises(MeshError) as raised:
                 await broker.publish("a", data)
             self.assertEqual(raised.exception.kind, "invalid")

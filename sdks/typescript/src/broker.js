@@ -16,7 +16,7 @@ const { inSpan } = require("./tracing.js");
 
 /** @import * as api from "../index.js" */
 
-const PROTOCOL = 3;
+const PROTOCOL = 4;
 const DEFAULT_GRACE_MS = 10_000;
 const DEFAULT_REQUEST_MS = 30_000;
 /** A wrapper such as `npm start` may pass on a Ctrl-C that this process has also received, within this time. */

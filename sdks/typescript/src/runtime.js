@@ -10,6 +10,8 @@ const { decode } = require("./json.js");
 const { millis } = require("./options.js");
 
 const MAX_LINE_BYTES = 8 << 20;
+/** What precedes a detached body. */
+const SEPARATOR = "\x1f";
 
 const BINARY_PACKAGE = `@meshbus/cli-${process.platform}-${process.arch}`;
 const INSTALL = ["linux", "darwin"].includes(process.platform)
@@ -33,6 +35,32 @@ function findProgram(env) {
 }
 
 /** @typedef {{ id?: number, method?: string, params?: any, result?: any, error?: any }} Message */
+
+/** @param {Message} message */
+function contentKey(message) {
+  return message.method === undefined ? "result" : "params";
+}
+
+/** @param {Message} message */
+function toLine(message) {
+  const key = contentKey(message);
+  const { body, ...others } = message[key];
+  // The pipe would replace a lone surrogate. In a string, the runtime refuses it.
+  if (typeof body !== "string" || body.includes("\n") || !body.isWellFormed()) return `${JSON.stringify(message)}\n`;
+  return `${JSON.stringify({ ...message, [key]: others })}${SEPARATOR}${body}\n`;
+}
+
+/**
+ * @param {string} line
+ * @returns {Message}
+ */
+function parseLine(line) {
+  const end = line.indexOf(SEPARATOR);
+  if (end < 0) return JSON.parse(line);
+  const message = JSON.parse(line.slice(0, end));
+  message[contentKey(message)].body = line.slice(end + 1);
+  return message;
+}
 
 class Runtime {
   #child;
@@ -108,10 +136,10 @@ class Runtime {
   /**
    * Queues a line. All lines of one turn of the event loop are written together.
    *
-   * @param {object} message
+   * @param {Message & { jsonrpc: string }} message
    */
   #write(message) {
-    const line = `${JSON.stringify(message)}\n`;
+    const line = toLine(message);
     // A UTF-16 code unit takes at most three bytes, so most lines need no counting.
     if (line.length * 3 > MAX_LINE_BYTES && Buffer.byteLength(line) > MAX_LINE_BYTES) {
       throw new MeshError("too_large", `the message is larger than ${MAX_LINE_BYTES} bytes`);
@@ -135,7 +163,7 @@ class Runtime {
       /** @type {Message} */
       let message;
       try {
-        message = JSON.parse(line);
+        message = parseLine(line);
       } catch {
         this.#ended ??= new MeshError("runtime", `\`${this.#child.spawnfile}\` is another program; ${INSTALL}`);
         this.#child.stdout.destroy();

@@ -8,7 +8,7 @@ import { rmSync, writeFileSync } from "node:fs";
 import { type TestContext, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect, type MeshError, type ReceivedEvent, Retry, Service, ToolFailure } from "meshbus";
+import { connect, type MeshError, RawJson, type ReceivedEvent, Retry, Service, ToolFailure } from "meshbus";
 
 const TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736";
 
@@ -39,7 +39,8 @@ test("a missing program is reported with the way to install it", async () => {
 
 test("an invalid payload fails only its own operation", async (t) => {
   const { broker, peer, tool } = await start(t);
-  for (const data of ["\ud800", { cents: Promise.resolve(1) }]) {
+  const notJson = ['"\ud800"', "1\x1f2", "1\n2"].map((text) => new RawJson(text));
+  for (const data of ["\ud800", { cents: Promise.resolve(1) }, ...notJson]) {
     await assert.rejects(broker.publish("a", data), { kind: "invalid", stack: /client\.test\.mjs/ });
   }
   for (const size of [1 << 20, 9 << 20]) {

@@ -55,6 +55,7 @@ struct Run<'a> {
     method: &'static str,
     /// The handler's pattern or tool.
     name: &'a str,
+    body: &'a str,
     timeout: Option<Duration>,
 }
 
@@ -108,7 +109,6 @@ impl RemoteHandlers {
         let params = Event {
             handler,
             context: Context::new(id, received.context),
-            body: event.data().as_str(),
             headers: event.extra().into(),
             module: received.module.as_str(),
             name: received.name.as_str(),
@@ -125,7 +125,8 @@ impl RemoteHandlers {
         };
         let limit = self.event_timeout;
         self.event_ids.lock().insert(id, Arc::new(event_ids));
-        let run = Run { id, method: "event", name: pattern, timeout: Some(limit) };
+        let body = event.data().as_str();
+        let run = Run { id, method: "event", name: pattern, body, timeout: Some(limit) };
         let result = self.run(run, &params).await;
         self.event_ids.lock().remove(&id);
 
@@ -150,12 +151,12 @@ impl RemoteHandlers {
         let params = Call {
             handler,
             context: Context::new(id, call.context),
-            body: call.input.as_str(),
             headers: (&call.extra).into(),
             caller: call.caller.map(|caller| caller.to_string()),
             timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
         };
         let failed = |message: String| ToolFailure::new(codes::FAILED, message);
+        let run = Run { id, method: "call", name: tool, body: call.input.as_str(), timeout: None };
         let mut has_expired = false;
         let cancel_when_expired = async {
             sleep_for(call.timeout).await;
@@ -167,7 +168,7 @@ impl RemoteHandlers {
         };
         let result = tokio::select! {
             biased;
-            result = self.run(Run { id, method: "call", name: tool, timeout: None }, &params) => result,
+            result = self.run(run, &params) => result,
             never = cancel_when_expired => never,
         };
         match result {
@@ -231,7 +232,7 @@ impl RemoteHandlers {
         if *is_closing.borrow() {
             return Err(Stopped::Closing);
         }
-        let mut response = pin!(self.peer.request(run.id, run.method, params));
+        let mut response = pin!(self.peer.request(run.id, run.method, params, run.body));
         let stopped = tokio::select! {
             biased;
             result = &mut response => return result.map_err(Stopped::InvalidResponse),

@@ -1,8 +1,11 @@
 //! The JSON-RPC connection to the module: one message per line, in both directions.
+//!
+//! A `body` without a line feed can be *detached*: it then follows its message, after [`SEPARATOR`].
+//! That saves both sides from escaping it, which takes longer than anything else they do with it.
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -15,11 +18,14 @@ use tokio::io::{
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::error::Error;
+use crate::protocol::WithBody;
 
 /// The longest line that the module may send, including its line feed.
 pub(crate) const MAX_LINE_BYTES: usize = 8 << 20;
 /// The number of lines that can wait to be written. Further senders wait.
 const OUTPUT_QUEUE: usize = 64;
+/// The unit separator, which JSON text cannot contain.
+const SEPARATOR: char = '\x1f';
 
 /// Any message from the module.
 #[derive(Deserialize)]
@@ -45,12 +51,17 @@ pub(crate) struct Request {
     pub(crate) id: Box<RawValue>,
     pub(crate) method: String,
     params: Option<Box<RawValue>>,
+    body: Option<String>,
 }
 
 impl Request {
+    pub(crate) fn params_with_body<T: WithBody>(&self) -> Result<T, Error> {
+        Ok(self.body.iter().cloned().fold(self.params()?, T::attach))
+    }
+
     pub(crate) fn params<T: DeserializeOwned>(&self) -> Result<T, Error> {
         let params = self.params.as_deref().map_or("{}", RawValue::get);
-        parse_object(params.as_bytes()).map_err(Error::invalid_params)
+        parse_object(params).map_err(Error::invalid_params)
     }
 }
 
@@ -59,7 +70,15 @@ struct OutgoingRequest<'a, T> {
     jsonrpc: &'static str,
     id: u64,
     method: &'a str,
-    params: &'a T,
+    params: OutgoingParams<'a, T>,
+}
+
+#[derive(Serialize)]
+struct OutgoingParams<'a, T> {
+    #[serde(flatten)]
+    others: &'a T,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -72,13 +91,14 @@ struct OutgoingResponse<'a> {
     error: Option<&'a Error>,
 }
 
-/// The `result` of a response, or why there is none.
-type Response = Result<Box<RawValue>, String>;
+/// The `result` of a response and its detached body, or why there is none.
+type Response = Result<(Box<RawValue>, Option<String>), String>;
 
 pub(crate) struct Peer {
     output: mpsc::Sender<Vec<u8>>,
     next_id: AtomicU64,
     unanswered: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
+    pub(crate) detaches_bodies: AtomicBool,
     /// The module's process ID, if it has sent one.
     pub(crate) process_id: Mutex<Option<u32>>,
     /// Notified when the module has to exit.
@@ -95,6 +115,7 @@ impl Peer {
             output: sender,
             next_id: AtomicU64::new(1),
             unanswered: Mutex::default(),
+            detaches_bodies: AtomicBool::new(false),
             process_id: Mutex::default(),
             failed: Notify::new(),
         };
@@ -134,13 +155,18 @@ impl Peer {
     }
 
     fn accept(&self, line: &[u8]) -> Result<Accepted, String> {
-        let Incoming { jsonrpc, id, method, params, result, error } = parse_object(line)?;
+        let line = str::from_utf8(line).map_err(|error| error.to_string())?;
+        let (message, body) = match line.trim_end_matches('\n').split_once(SEPARATOR) {
+            Some((message, body)) => (message, Some(body.to_owned())),
+            None => (line, None),
+        };
+        let Incoming { jsonrpc, id, method, params, result, error } = parse_object(message)?;
         if jsonrpc != "2.0" {
             return Err("`jsonrpc` is not \"2.0\"".to_owned());
         }
         if let Some(method) = method {
             return Ok(match id {
-                Some(id) => Accepted::Request(Request { id, method, params }),
+                Some(id) => Accepted::Request(Request { id, method, params, body }),
                 None if method == "end" => Accepted::End,
                 None => Accepted::Other,
             });
@@ -149,7 +175,7 @@ impl Peer {
         let caller = id.and_then(|id| self.unanswered.lock().remove(&id));
         let caller = caller.ok_or("the response has an unknown `id`")?;
         drop(caller.send(match (result, error) {
-            (Some(result), None) => Ok(result),
+            (Some(result), None) => Ok((result, body)),
             (_, Some(error)) => Err(error.get().to_owned()),
             (None, None) => Err("no result".to_owned()),
         }));
@@ -161,28 +187,43 @@ impl Peer {
     }
 
     /// Sends a request, and waits for its response without a timeout.
-    pub(crate) async fn request<T: DeserializeOwned>(
+    pub(crate) async fn request<T: WithBody>(
         &self,
         id: u64,
         method: &str,
-        params: &(impl Serialize + Sync),
+        others: &(impl Serialize + Sync),
+        body: &str,
     ) -> Result<T, String> {
         let (sender, response) = oneshot::channel();
         self.unanswered.lock().insert(id, sender);
-        self.send(&OutgoingRequest { jsonrpc: "2.0", id, method, params }).await;
+        let detached = self.detaches(body).then_some(body);
+        let params = OutgoingParams { others, body: detached.is_none().then_some(body) };
+        self.send(&OutgoingRequest { jsonrpc: "2.0", id, method, params }, detached).await;
         let result = response.await.unwrap_or_else(|error| Err(error.to_string()));
-        (result.and_then(|result| parse_object(result.get().as_bytes())))
+        result
+            .and_then(|(result, body)| {
+                Ok(body.into_iter().fold(parse_object(result.get())?, T::attach))
+            })
             .map_err(|error| format!("invalid response to `{method}`: {error}"))
     }
 
-    pub(crate) async fn respond(&self, id: &RawValue, outcome: &Result<Value, Error>) {
+    pub(crate) async fn respond(&self, id: &RawValue, mut outcome: Result<Value, Error>) {
+        let result = outcome.as_mut().ok().and_then(Value::as_object_mut);
+        let detaches = |body: &Value| body.as_str().is_some_and(|body| self.detaches(body));
+        let detached = result
+            .filter(|it| it.get("body").is_some_and(detaches))
+            .and_then(|it| it.remove("body"));
         let result = outcome.as_ref().ok();
         let error = outcome.as_ref().err();
-        self.send(&OutgoingResponse { jsonrpc: "2.0", id, result, error }).await;
+        self.send(
+            &OutgoingResponse { jsonrpc: "2.0", id, result, error },
+            detached.as_ref().and_then(Value::as_str),
+        )
+        .await;
     }
 
     pub(crate) async fn notify(&self, method: &str, params: Value) {
-        self.send(&json!({ "jsonrpc": "2.0", "method": method, "params": params })).await;
+        self.send(&json!({ "jsonrpc": "2.0", "method": method, "params": params }), None).await;
     }
 
     /// Tells the module to exit. Its events stay held until it has.
@@ -192,21 +233,30 @@ impl Peer {
         self.notify("exit", json!({ "message": reason })).await;
     }
 
-    async fn send(&self, message: &(impl Serialize + Sync)) {
+    fn detaches(&self, body: &str) -> bool {
+        self.detaches_bodies.load(Ordering::Relaxed) && !body.contains('\n')
+    }
+
+    async fn send(&self, message: &(impl Serialize + Sync), detached: Option<&str>) {
         // These types always serialize.
-        let mut line = serde_json::to_vec(message).unwrap_or_default();
-        line.push(b'\n');
+        let mut line = serde_json::to_string(message).unwrap_or_default();
+        if let Some(body) = detached {
+            line.reserve(body.len() + 2);
+            line.push(SEPARATOR);
+            line.push_str(body);
+        }
+        line.push('\n');
         // If the writer has stopped, the process is about to exit.
-        drop(self.output.send(line).await);
+        drop(self.output.send(line.into_bytes()).await);
     }
 }
 
 /// Deserializes a JSON object. serde would also build a struct from an array.
-fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
-    if !json.trim_ascii_start().starts_with(b"{") {
+fn parse_object<T: DeserializeOwned>(json: &str) -> Result<T, String> {
+    if !json.trim_ascii_start().starts_with('{') {
         return Err("expected a JSON object".to_owned());
     }
-    serde_json::from_slice(json).map_err(|error| error.to_string())
+    serde_json::from_str(json).map_err(|error| error.to_string())
 }
 
 /// Writes all waiting lines at once, which saves system calls under load.

@@ -1,7 +1,7 @@
 //! The parameters and results of each method, as specified in `docs/reference/runtime.md`.
 //!
-//! JSON that other modules have written is always passed as text in a string. That preserves its
-//! bytes, and keeps its line breaks from ending a message.
+//! JSON that other modules have written is always passed as text, which preserves its bytes. A `body`
+//! is either a string or [detached](crate::peer).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,7 +14,40 @@ use serde::{Deserialize, Serialize};
 use crate::declaration::{Declaration, Schema};
 use crate::error::{Error, Failure};
 
-pub(crate) const VERSION: u64 = 3;
+/// The version in which bodies can be detached.
+pub(crate) const VERSION: u64 = 4;
+/// The version for clients that use a JSON-RPC library. It differs only in that the runtime detaches
+/// no body.
+pub(crate) const PLAIN_VERSION: u64 = 3;
+
+/// The parameters or the result of a message from the module, which can have a detached body.
+pub(crate) trait WithBody: DeserializeOwned {
+    fn attach(self, body: String) -> Self;
+}
+
+impl WithBody for Publish {
+    fn attach(self, body: String) -> Self {
+        Self { body: Some(body), ..self }
+    }
+}
+
+impl WithBody for Request {
+    fn attach(self, body: String) -> Self {
+        Self { body: Some(body), ..self }
+    }
+}
+
+impl WithBody for CallResult {
+    fn attach(self, body: String) -> Self {
+        Self { body: Some(body), ..self }
+    }
+}
+
+impl WithBody for EventResult {
+    fn attach(self, _: String) -> Self {
+        self
+    }
+}
 
 /// The one parameter of `initialize` that every version of the protocol has.
 #[derive(Deserialize)]
@@ -45,7 +78,7 @@ pub(crate) struct Manifest {
 #[derive(Deserialize)]
 pub(crate) struct Publish {
     pub(crate) event: String,
-    pub(crate) body: String,
+    pub(crate) body: Option<String>,
     pub(crate) id: Option<String>,
     pub(crate) schema: Option<String>,
     pub(crate) headers: Option<Headers>,
@@ -57,7 +90,7 @@ pub(crate) struct Publish {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Request {
     pub(crate) tool: String,
-    pub(crate) body: String,
+    pub(crate) body: Option<String>,
     pub(crate) timeout_ms: Option<u32>,
     pub(crate) headers: Option<Headers>,
     pub(crate) context: Option<Context>,
@@ -166,7 +199,6 @@ impl Context {
 pub(crate) struct Event<'a> {
     pub(crate) handler: u64,
     pub(crate) context: Context,
-    pub(crate) body: &'a str,
     pub(crate) headers: Headers,
     pub(crate) module: &'a str,
     pub(crate) name: &'a str,
@@ -183,7 +215,7 @@ pub(crate) struct Event<'a> {
 }
 
 /// The result of a handler.
-pub(crate) trait RunResult: DeserializeOwned + Send {
+pub(crate) trait RunResult: WithBody + Send {
     /// Returns whether the handler has succeeded without noticing any cancellation.
     fn is_unaffected_success(&self) -> bool;
 }
@@ -207,10 +239,9 @@ impl RunResult for EventResult {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(crate) struct Call<'a> {
+pub(crate) struct Call {
     pub(crate) handler: u64,
     pub(crate) context: Context,
-    pub(crate) body: &'a str,
     pub(crate) headers: Headers,
     pub(crate) caller: Option<String>,
     pub(crate) timeout_ms: Option<u128>,

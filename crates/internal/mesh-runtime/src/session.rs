@@ -30,7 +30,7 @@ use crate::error::Error;
 use crate::handlers::RemoteHandlers;
 use crate::ordering_key;
 use crate::peer::{Peer, Request};
-use crate::protocol::{self, VERSION};
+use crate::protocol::{self, PLAIN_VERSION, VERSION};
 use crate::test_mesh::TestMesh;
 
 /// The number of unanswered requests at which the runtime stops reading.
@@ -107,7 +107,7 @@ impl Session {
             let session = Arc::clone(&self);
             tokio::spawn(async move {
                 let outcome = session.execute(&request).await;
-                session.peer.respond(&request.id, &outcome).await;
+                session.peer.respond(&request.id, outcome).await;
                 drop(slot);
             });
         }
@@ -138,11 +138,12 @@ impl Session {
             "publish" => {
                 let limit = self.publish_timeout.get().copied().unwrap_or(port::DEFAULT_TIMEOUT);
                 let (module, remaining) = self.wait_for_module(limit).await?;
-                let published = timeout(remaining, module.publish(request.params()?)).await;
+                let published =
+                    timeout(remaining, module.publish(request.params_with_body()?)).await;
                 published.map_err(|_| Error::new(ErrorKind::TimedOut, "the publish timed out"))?
             }
             "request" => {
-                let mut params: protocol::Request = request.params()?;
+                let mut params: protocol::Request = request.params_with_body()?;
                 let limit = params.timeout_ms.map_or(mesh_manifest::DEFAULT_TIMEOUT, millis);
                 let (module, remaining) = self.wait_for_module(limit).await?;
                 params.timeout_ms = remaining.as_millis().try_into().ok();
@@ -164,7 +165,7 @@ impl Session {
 
     async fn initialize(&self, request: &Request) -> Result<Value, Error> {
         let protocol::Version { protocol } = request.params()?;
-        if protocol != VERSION {
+        if ![PLAIN_VERSION, VERSION].contains(&protocol) {
             let older = if protocol < VERSION { "the client" } else { "`mesh`" };
             let message = format!(
                 "the client uses version {protocol} of the runtime protocol, but `mesh` uses \
@@ -176,12 +177,13 @@ impl Session {
         if self.module.initialized() {
             return Err(Error::invalid("the runtime is already initialised"));
         }
+        self.peer.detaches_bodies.store(protocol == VERSION, Ordering::Relaxed);
         let started = self.start(request.params()?, &mut endpoints).await?;
         let Principal::Module { node, module } = started.broker.principal() else {
             return Err(Error::invalid("the credential is not a module's"));
         };
         let result = json!({
-            "protocol": VERSION,
+            "protocol": protocol,
             "node": node,
             "module": module,
             "shutdownTimeoutMs": started.manifest.delivery.shutdown_timeout.as_millis(),
@@ -258,14 +260,14 @@ impl Session {
 impl Module {
     async fn execute(&self, request: &Request) -> Result<Value, Error> {
         match request.method.as_str() {
-            "publish" => self.publish(request.params()?).await,
-            "request" => self.request(request.params()?).await,
+            "publish" => self.publish(request.params_with_body()?).await,
+            "request" => self.request(request.params_with_body()?).await,
             "subscribe" => Box::pin(self.subscribe(request.params()?)).await,
             "handle" => Box::pin(self.handle(request.params()?)).await,
             "health" => Ok(health(Some(self))),
             "close" => Ok(self.close(request.params()?).await),
-            "test.publish" => Box::pin(self.publish_as_emitter(request.params()?)).await,
-            "test.request" => Box::pin(self.request_as_person(request.params()?)).await,
+            "test.publish" => Box::pin(self.publish_as_emitter(request.params_with_body()?)).await,
+            "test.request" => Box::pin(self.request_as_person(request.params_with_body()?)).await,
             "test.handle" => Box::pin(self.fake_tool(request.params()?)).await,
             "test.settle" => Box::pin(self.settle(request.params()?)).await,
             method => Err(Error::unknown_method(method)),
@@ -551,7 +553,8 @@ fn millis(count: u32) -> Duration {
     Duration::from_millis(count.into())
 }
 
-fn parse_body(body: String) -> Result<Box<RawValue>, Error> {
+fn parse_body(body: Option<String>) -> Result<Box<RawValue>, Error> {
+    let body = body.ok_or_else(|| Error::invalid_params("missing field `body`"))?;
     RawValue::from_string(body).map_err(|error| Error::invalid(format!("invalid body: {error}")))
 }
 

@@ -8,6 +8,7 @@ use mesh_core::tool::ToolFailure;
 use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, OutgoingEvent, RequestError};
 use mesh_transport_mem::InMemoryMesh;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, Lines, duplex};
@@ -127,6 +128,32 @@ impl Client {
 }
 
 #[tokio::test(start_paused = true)]
+async fn body_is_detached_in_both_directions_unless_it_has_a_line_feed() {
+    let mut client = Client::new().await;
+    client.call("initialize", json!({ "protocol": 4, "manifest": client.manifest.path() })).await;
+    client.call("handle", json!({ "handler": 1, "tool": "count" })).await;
+    let echo = async |call: mesh_sdk::ToolCall| call.decode::<Box<RawValue>>();
+    client.shop.handle("price", echo).await.unwrap();
+    let body = "{\"a\":\t\"\\\"é\\u001f\"}";
+
+    let request = json!({ "jsonrpc": "2.0", "id": 1, "method": "request", "params": { "tool": "shop.price" } });
+    client.write(format!("{request}\x1f{body}")).await;
+    let response = client.output.next_line().await.unwrap().unwrap();
+    assert_eq!(response, format!("{}\x1f{body}", r#"{"jsonrpc":"2.0","id":1,"result":{}}"#));
+    let response = client.call("request", json!({ "tool": "shop.price", "body": "[\n]" })).await;
+    assert_eq!(response["result"]["body"], "[\n]");
+
+    let shop = client.shop.clone();
+    let output = tokio::spawn(async move { shop.request("stock.count", "lamp").await });
+    let line = client.output.next_line().await.unwrap().unwrap();
+    let call: Value = serde_json::from_str(line.strip_suffix("\x1f\"lamp\"").unwrap()).unwrap();
+    client
+        .write(format!("{}\x1f7", json!({ "jsonrpc": "2.0", "id": call["id"], "result": {} })))
+        .await;
+    assert_eq!(output.await.unwrap().ok(), Some(7));
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_requests_get_an_error_with_the_remedy() {
     let mut client = Client::new().await;
     let initialize = json!({ "protocol": 3, "manifest": client.manifest.path() });
@@ -135,7 +162,7 @@ async fn invalid_requests_get_an_error_with_the_remedy() {
     for (method, params, kind, message) in [
         ("close", json!({}), "invalid", "send `initialize` first"),
         ("publish", with("id", "a".into()), "timed_out", "20s, while connecting"),
-        ("initialize", json!({ "protocol": 4, "manifest": [] }), "unsupported", "upgrade `mesh`"),
+        ("initialize", json!({ "protocol": 5, "manifest": [] }), "unsupported", "upgrade `mesh`"),
         ("initialize", json!({ "protocol": 3, "manifest": "none.toml" }), "invalid", "none.toml"),
         ("initialize", json!({ "protocol": 3 }), "invalid", "`manifest` or `service`"),
         ("manifest", json!({ "service": { "name": "a", "calls": ["b"] } }), "invalid", "calls[0]"),
