@@ -1,7 +1,7 @@
-"""Takes one sample with the Python SDK or FastStream, as benches/src/load.rs does with the other clients.
+"""Takes one sample with the Python SDK, nats-py or FastStream, as benches/src/load.rs does with the other clients.
 
-Arguments: the client, the workload, the directory with the credentials, the broker's process ID, and its URL.
-Both clients check each payload with the same pydantic model.
+Arguments: the client, the workload, the directory with the credentials, the broker's process ID, its URL, the number
+of operations in flight, and the number of lines in an order. All clients check each payload with the same pydantic model.
 """
 
 import asyncio
@@ -13,18 +13,20 @@ import ssl
 import sys
 import time
 import uuid
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 from pydantic import BaseModel
 
-IN_FLIGHT = 64
 WARM_UP = 0.5
 SAMPLE = 2
 # The SDK's prefetch count with default settings.
 PREFETCH = 80
 
-client, workload, directory, broker_id, url = sys.argv[1:]
+client, workload, directory, broker_id, url = sys.argv[1:6]
+IN_FLIGHT, LINE_COUNT = map(int, sys.argv[6:])
 # The publishers that wait for a handler to receive their event, by order number.
 unhandled: dict[int, asyncio.Future[None]] = {}
 numbers = itertools.count()
@@ -43,11 +45,12 @@ class Order(BaseModel):
     lines: list[Line]
 
 
-LINES = [Line(article="lamp-0012345", quantity=quantity, price=19.99, gift=False) for quantity in range(15)]
+LINES = [Line(article="lamp-0012345", quantity=quantity, price=19.99, gift=False) for quantity in range(LINE_COUNT)]
 
 
 async def receive(order: Order) -> None:
-    unhandled.pop(order.number).set_result(None)
+    if handled := unhandled.pop(order.number, None):
+        handled.set_result(None)
 
 
 async def echo(order: Order) -> Order:
@@ -65,8 +68,41 @@ async def mesh():
     receiver = Service("m1", env=env("m1"))
     receiver.on("m0.placed")(receive)
     receiver.serve("echo")(echo)
-    async with sender, receiver:
-        yield lambda order: sender.request("m1.echo", order) if workload == "Calls" else sender.publish("placed", order)
+    publisher = sender.blocking if client == "PythonBlocking" else sender
+    async with receiver, sender if publisher is sender else nullcontext():
+        yield partial(publisher.request, "m1.echo") if workload == "Calls" else partial(publisher.publish, "placed")
+
+
+@asynccontextmanager
+async def nats_py() -> AsyncIterator[Callable[[Order], Awaitable[object]]]:
+    """Uses the SDK's stream and pull consumer. The broker confirms each event, and each is acknowledged."""
+    import nats
+
+    sender, receiver = [await nats.connect(url, tls=ssl.create_default_context()) for _ in range(2)]
+    stream = sender.jetstream()
+    consumer = await receiver.jetstream().pull_subscribe_bind("n1_m1", "EVENTS")
+
+    async def consume() -> None:
+        while True:
+            with suppress(TimeoutError):
+                for event in await consumer.fetch(IN_FLIGHT):
+                    await receive(Order.model_validate_json(event.data))
+                    await event.ack()
+
+    async def reply(call: nats.aio.msg.Msg) -> None:
+        await call.respond(Order.model_validate_json(call.data).model_dump_json().encode())
+
+    async def send(order: Order) -> object:
+        body = order.model_dump_json().encode()
+        if workload == "Calls":
+            return json.loads((await sender.request("mesh.tools.m1.echo", body, timeout=30)).data)
+        return await stream.publish("mesh.events.m0.placed", body, headers={"Nats-Msg-Id": str(uuid.uuid4())})
+
+    await receiver.subscribe("mesh.tools.m1.echo", "serve", reply)
+    await receiver.flush()
+    consuming = asyncio.create_task(consume())
+    yield send
+    consuming.cancel()
 
 
 def security():
@@ -110,16 +146,27 @@ async def run_for(send, in_flight, duration):
     end = time.perf_counter() + duration
     latencies = []
 
-    async def repeat():
+    def orders() -> Iterator[Order]:
+        """Yields orders until the end, and times what the caller does with each."""
         while (start := time.perf_counter()) < end:
-            order = Order(number=next(numbers), customer="Ada Smith", lines=LINES)
-            if workload == "Calls":
+            yield Order(number=next(numbers), customer="Ada Smith", lines=LINES)
+            latencies.append(1000 * (time.perf_counter() - start))
+
+    def repeat_blocking() -> None:
+        for order in orders():
+            send(order)
+
+    async def repeat():
+        if client == "PythonBlocking":
+            return await asyncio.to_thread(repeat_blocking)
+        for order in orders():
+            # A loop with one event in flight waits only for the broker, as a blocking one must.
+            if workload == "Calls" or IN_FLIGHT == 1:
                 await send(order)
             else:
                 handled = unhandled[order.number] = asyncio.Future()
                 await send(order)
                 await handled
-            latencies.append(1000 * (time.perf_counter() - start))
 
     await asyncio.gather(*(repeat() for _ in range(in_flight)))
     return sorted(latencies)
@@ -135,9 +182,10 @@ def cpu_micros(processes):
 
 async def main():
     faststream = faststream_on_rabbitmq if url.startswith("amqp") else faststream_on_nats
-    async with faststream() if client == "FastStream" else mesh() as send:
-        clients = [os.getpid(), *proc(os.getpid(), f"task/{os.getpid()}/children").split()]
+    async with {"FastStream": faststream, "NatsPy": nats_py}.get(client, mesh)() as send:
         await run_for(send, IN_FLIGHT, WARM_UP)
+        children = " ".join(file.read_text() for file in Path("/proc/self/task").glob("*/children"))
+        clients = [os.getpid(), *children.split()]
         sequential = await run_for(send, 1, WARM_UP)
         client_cpu, broker_cpu, start = cpu_micros(clients), cpu_micros([broker_id]), time.perf_counter()
         latencies = await run_for(send, IN_FLIGHT, SAMPLE)

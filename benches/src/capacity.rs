@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::Result;
 use crate::clients::sdk::{Connector, Ring};
-use crate::load::{Client, IN_FLIGHT, Workload};
+use crate::load::{Client, IN_FLIGHT, Pace, Workload};
 use crate::project::{Bus, Project, manifest};
 
 const SAMPLE_DURATION: Duration = Duration::from_secs(10);
@@ -41,8 +41,12 @@ async fn print_row(bus: Bus, count: usize) -> Result {
 
     let client = Arc::clone(&ring) as Arc<dyn Client>;
     let servers = project.servers()?;
-    let events = Workload::Events.measure(&client, &servers, IN_FLIGHT, SAMPLE_DURATION).await?;
-    let calls = Workload::Calls.measure(&client, &servers, IN_FLIGHT, SAMPLE_DURATION).await?;
+    let events = Workload::Events
+        .measure(&client, &servers, Pace::InFlight(IN_FLIGHT), SAMPLE_DURATION)
+        .await?;
+    let calls = Workload::Calls
+        .measure(&client, &servers, Pace::InFlight(IN_FLIGHT), SAMPLE_DURATION)
+        .await?;
     let server_memory = servers.iter().map(|server| server.peak_memory()).sum::<Result<f64>>()?;
     println!(
         "| {bus:?} | {count} | {up:.1} | {connect:.1} | {apply:.1} | {status:.1} | {:.0} | {:.0} \

@@ -1,7 +1,7 @@
 //! The message that every client sends, and the loop that measures a client.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -23,7 +23,30 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The publishers that wait for a handler to receive their event, by order number.
 static UNHANDLED: Mutex<BTreeMap<u64, oneshot::Sender<()>>> = Mutex::new(BTreeMap::new());
 
-/// The data of every event, request and reply: about 1 KiB of JSON.
+/// The size of this process's orders, if it is not [`Size::Usual`].
+pub(crate) static SIZE: OnceLock<Size> = OnceLock::new();
+
+/// The size of an order as JSON. The value is its number of lines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Size {
+    /// 100 B
+    Small = 1,
+    /// 1 KiB
+    Usual = 15,
+    /// 100 KiB
+    Large = 1480,
+}
+
+/// When operations start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Pace {
+    /// This many callers each start one when their last has ended.
+    InFlight(usize),
+    /// This many start each second, at random times.
+    Arrivals(u32),
+}
+
+/// The data of every event, request and reply.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Order {
     number: u64,
@@ -43,7 +66,7 @@ impl Order {
     fn random() -> Self {
         let line =
             |quantity| Line { article: "lamp-0012345".into(), quantity, price: 19.99, gift: false };
-        let lines = (0..15).map(line).collect();
+        let lines = (0..*SIZE.get().unwrap_or(&Size::Usual) as u32).map(line).collect();
         Self { number: rand::random(), customer: "Ada Smith".into(), lines }
     }
 
@@ -70,6 +93,8 @@ pub(crate) trait Client: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Workload {
     Events,
+    /// Events with the same ordering key.
+    OrderedEvents,
     Calls,
 }
 
@@ -78,7 +103,7 @@ impl Workload {
     async fn run_once(self, client: &dyn Client) -> Result {
         let order = Order::random();
         match self {
-            Self::Events => {
+            Self::Events | Self::OrderedEvents => {
                 let (sender, handled) = oneshot::channel();
                 UNHANDLED.lock().insert(order.number, sender);
                 client.publish(&order).await?;
@@ -89,16 +114,16 @@ impl Workload {
         }
     }
 
-    /// Keeps `in_flight` operations running for `duration`, and returns their sorted latencies.
+    /// Runs operations for `duration`, and returns their sorted latencies.
     async fn run_for(
         self,
         client: &Arc<dyn Client>,
-        in_flight: usize,
+        pace: Pace,
         duration: Duration,
     ) -> Result<Vec<Duration>> {
         let end = Instant::now() + duration;
         let mut senders = JoinSet::<Result<_>>::new();
-        for _ in 0..in_flight {
+        let mut start_caller = |end| {
             let client = Arc::clone(client);
             senders.spawn(async move {
                 let mut latencies = Vec::new();
@@ -111,6 +136,19 @@ impl Workload {
                     }
                 }
             });
+        };
+        match pace {
+            Pace::InFlight(callers) => (0..callers).for_each(|_| start_caller(end)),
+            // Tokio's timers would round each arrival to a millisecond.
+            Pace::Arrivals(rate) => tokio::task::block_in_place(|| {
+                let mut next = Instant::now();
+                while next < end {
+                    std::thread::sleep(next.saturating_duration_since(Instant::now()));
+                    start_caller(next);
+                    let gap = -(1.0 - rand::random::<f64>()).ln() / f64::from(rate);
+                    next += Duration::from_secs_f64(gap);
+                }
+            }),
         }
         let results = timeout(duration + TIMEOUT, senders.join_all()).await;
         let results = results.map_err(|_| format!("an operation took more than {TIMEOUT:?}"))?;
@@ -119,23 +157,23 @@ impl Workload {
         Ok(latencies)
     }
 
-    /// Measures sequential operations, and then `in_flight` concurrent ones for `duration`.
+    /// Measures sequential operations, and then concurrent ones for `duration`.
     pub(crate) async fn measure(
         self,
         client: &Arc<dyn Client>,
         brokers: &[Process],
-        in_flight: usize,
+        pace: Pace,
         duration: Duration,
     ) -> Result<Sample> {
         let cpu_times = || -> Result<_> {
             let brokers = brokers.iter().map(|broker| broker.cpu_time());
             Ok((Process::current().cpu_time()?, brokers.sum::<Result<Duration>>()?))
         };
-        self.run_for(client, in_flight, WARM_UP).await?;
-        let sequential = self.run_for(client, 1, WARM_UP).await?;
+        self.run_for(client, pace, WARM_UP).await?;
+        let sequential = self.run_for(client, Pace::InFlight(1), WARM_UP).await?;
         let before = cpu_times()?;
         let start = Instant::now();
-        let latencies = self.run_for(client, in_flight, duration).await?;
+        let latencies = self.run_for(client, pace, duration).await?;
         let elapsed = start.elapsed();
         let after = cpu_times()?;
         let count = latencies.len() as f64;

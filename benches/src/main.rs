@@ -15,6 +15,7 @@ mod load;
 mod plot;
 mod project;
 mod protocol;
+mod rows;
 mod table;
 mod usage;
 

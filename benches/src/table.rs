@@ -3,7 +3,6 @@
 //! Every sample runs in a new process. The clients of a group take turns, and a ratio is the median
 //! of the ratios within each round, so that a change in the machine's speed affects them equally.
 
-use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,8 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{env, fs};
 
+use futures_util::future::OptionFuture;
 use mesh_core::credential::Credential;
 use mesh_sdk::memory::InMemoryMesh;
+use mesh_server::Version;
+use mesh_server::supervisor::Staging;
 use mesh_tests::amqp::{account, credential, definitions_for, password};
 use mesh_tests::servers::nats::{NatsConfig, NatsServer};
 use mesh_tests::servers::rabbit::{RabbitConfig, RabbitServer};
@@ -23,157 +25,16 @@ use tokio::process::Command;
 use tokio::sync::OnceCell;
 
 use crate::clients::handler::{EventHandler, Table};
-use crate::clients::sdk::{Connector, Ring, fill_store, pair};
+use crate::clients::sdk::{Connector, OrderedPair, Ring, fill_store, pair};
 use crate::clients::service::Services;
-use crate::clients::{BATCH_SIZE, amqp, nats, postgres};
-use crate::load::{Client, IN_FLIGHT, Sample, Workload};
+use crate::clients::{BATCH_SIZE, amqp, batches, nats, postgres};
+use crate::load::{Client, Pace, SIZE, Sample, Workload};
 use crate::project::{Bus, Project, manifest, mesh_binary};
+use crate::rows::{Backend, GROUPS, Setting, Storage, Variant, client_name};
 use crate::usage::Process;
 use crate::{Result, plot};
 
 const SAMPLE_DURATION: Duration = Duration::from_secs(2);
-/// The round trip to a distant broker.
-const DISTANCE: Duration = Duration::from_millis(5);
-
-/// The rows of the table. The first client of each group is the reference for its ratios.
-const GROUPS: &[(Setting, &[Variant])] = {
-    use Backend::{Memory, MeshUp, Postgres, RabbitMq};
-    use Variant::{
-        FastStream, HandWritten, HandWrittenGrouped, HandWrittenSqlite, Python, RustStream,
-        SdkMemory, SdkSqlite, Service, TypeScript,
-    };
-    const NATS: Backend = Backend::Nats { fsync: true };
-    const EVENTS: &[Variant] = &[
-        HandWritten,
-        HandWrittenSqlite,
-        HandWrittenGrouped,
-        RustStream,
-        SdkMemory,
-        SdkSqlite,
-        Service,
-        TypeScript,
-        FastStream,
-        Python,
-    ];
-    const CALLS: &[Variant] = &[HandWritten, RustStream, SdkSqlite, Service, TypeScript, Python];
-    const SDKS: &[Variant] = &[SdkSqlite, Service, TypeScript, Python];
-    const MAIN_EVENTS: &[Variant] = &[HandWritten, HandWrittenSqlite, SdkSqlite];
-    const MAIN_CALLS: &[Variant] = &[HandWritten, SdkSqlite];
-    &[
-        (Setting::events(MeshUp), SDKS),
-        (Setting::calls(MeshUp), SDKS),
-        (Setting::events(NATS), EVENTS),
-        (Setting { in_flight: 16, ..Setting::events(NATS) }, MAIN_EVENTS),
-        (Setting { in_flight: 1, ..Setting::events(NATS) }, MAIN_EVENTS),
-        (Setting::events(Backend::Nats { fsync: false }), EVENTS),
-        (Setting::calls(NATS), CALLS),
-        (Setting { in_flight: 16, ..Setting::calls(NATS) }, MAIN_CALLS),
-        (Setting { in_flight: 1, ..Setting::calls(NATS) }, MAIN_CALLS),
-        (Setting::events(RabbitMq), EVENTS),
-        (Setting::calls(RabbitMq), CALLS),
-        (Setting::events(Postgres), &[HandWritten, Service]),
-        (Setting::events(Memory), &[SdkMemory, SdkSqlite, Service]),
-        (Setting::events(NATS).distant(), MAIN_EVENTS),
-        (Setting::calls(NATS).distant(), MAIN_CALLS),
-        (Setting::events(RabbitMq).distant(), MAIN_EVENTS),
-        (Setting::calls(RabbitMq).distant(), MAIN_CALLS),
-    ]
-};
-
-/// What the rows of a group have in common.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Setting {
-    backend: Backend,
-    workload: Workload,
-    in_flight: usize,
-    /// The round trip that a proxy adds between the clients and the broker.
-    delay: Option<Duration>,
-}
-
-impl Setting {
-    const fn events(backend: Backend) -> Self {
-        Self { backend, workload: Workload::Events, in_flight: IN_FLIGHT, delay: None }
-    }
-
-    const fn calls(backend: Backend) -> Self {
-        Self { workload: Workload::Calls, ..Self::events(backend) }
-    }
-
-    const fn distant(self) -> Self {
-        Self { delay: Some(DISTANCE), ..self }
-    }
-
-    fn name(self) -> String {
-        let broker = match self.backend {
-            Backend::MeshUp => "mesh up (NATS, fsync)",
-            Backend::Nats { fsync: true } => "NATS, fsync",
-            Backend::Nats { fsync: false } => "NATS, sync every 2 min",
-            Backend::RabbitMq => "RabbitMQ",
-            Backend::Postgres => "PostgreSQL",
-            Backend::Memory => "In memory",
-        };
-        let workload = if self.workload == Workload::Events { "events" } else { "calls" };
-        match (self.delay, self.in_flight) {
-            (Some(delay), _) => format!("{broker}: {workload}, {} ms away", delay.as_millis()),
-            (None, IN_FLIGHT) => format!("{broker}: {workload}"),
-            (None, in_flight) => format!("{broker}: {workload}, {in_flight} in flight"),
-        }
-    }
-
-    /// Returns the address at which the clients reach `broker`, and the proxy that serves it.
-    async fn route_to(self, broker: SocketAddr) -> Result<(SocketAddr, Option<Proxy>)> {
-        let Some(delay) = self.delay else { return Ok((broker, None)) };
-        let proxy = Proxy::start(broker).await?;
-        proxy.delay(delay);
-        Ok((proxy.address(), Some(proxy)))
-    }
-}
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-enum Backend {
-    /// `mesh up` with default settings: two accounts, permissions, fsync and a controller.
-    MeshUp,
-    /// nats-server with one account and no permissions, which every client can use.
-    Nats {
-        fsync: bool,
-    },
-    RabbitMq,
-    /// PostgreSQL with default settings, and nats-server without fsync.
-    Postgres,
-    Memory,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Variant {
-    HandWritten,
-    /// Commits the start and the success of each event.
-    HandWrittenSqlite,
-    /// Commits the starts of the events that have arrived together, and then their successes.
-    HandWrittenGrouped,
-    RustStream,
-    SdkMemory,
-    SdkSqlite,
-    Service,
-    TypeScript,
-    FastStream,
-    Python,
-}
-
-fn client_name(variant: Variant, workload: Workload) -> &'static str {
-    match variant {
-        Variant::HandWritten => "hand-written",
-        Variant::HandWrittenSqlite => "hand-written, SQLite",
-        Variant::HandWrittenGrouped => "hand-written, in groups",
-        Variant::RustStream => "RustStream",
-        Variant::Service => "SDK as a Service (default)",
-        Variant::TypeScript => "SDK in TypeScript (default)",
-        Variant::FastStream => "FastStream",
-        Variant::Python => "SDK in Python (default)",
-        _ if workload == Workload::Calls => "SDK (default)",
-        Variant::SdkMemory => "SDK, memory store",
-        Variant::SdkSqlite => "SDK, SQLite store (default)",
-    }
-}
 
 /// What a child process measures.
 #[derive(Debug, Serialize, Deserialize)]
@@ -210,7 +71,7 @@ pub(crate) async fn run(filters: &[String], rounds: u8, plot_file: Option<&Path>
         let group = setting.name();
         let selected = variants.iter().copied().filter(|variant| {
             let row = format!("{group} {}", client_name(*variant, setting.workload));
-            (cfg!(feature = "ruststream") || *variant != Variant::RustStream)
+            setting.supports(*variant)
                 && filters.iter().all(|filter| filter.split('|').any(|word| row.contains(word)))
         });
         let mut rows: Vec<_> = selected.map(|variant| (variant, Vec::new())).collect();
@@ -294,9 +155,19 @@ async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Res
             job.broker = project.servers()?.pop();
             job.spawn().await
         }
-        Backend::Nats { fsync } => {
-            let _nats = start_nats(&mut job, fsync).await?;
-            job.spawn().await
+        Backend::Nats(storage) => {
+            let version = Version::from_program(&install::ensure_nats_server()?)?;
+            let staging = Staging::prepare(&job.dir, version).filter(|_| storage == Storage::Own);
+            let _nats = start_nats(&mut job, storage != Storage::Unsynced).await?;
+            let _database = if job.variant == Variant::SdkPostgres {
+                Some(start_postgres(&mut job).await?)
+            } else {
+                None
+            };
+            tokio::select! {
+                Some(never) = OptionFuture::from(staging.map(Staging::maintain)) => never,
+                sample = job.spawn() => sample,
+            }
         }
         Backend::RabbitMq => {
             let server = rabbitmq.get_or_try_init(start_rabbitmq).await?;
@@ -310,14 +181,19 @@ async fn sample_in_child(mut job: Job, rabbitmq: &OnceCell<RabbitServer>) -> Res
             job.spawn().await
         }
         Backend::Postgres => {
-            install::ensure_postgres()?;
-            let database = PostgresServer::launch().await?;
+            let _database = start_postgres(&mut job).await?;
             let _nats = start_nats(&mut job, false).await?;
-            job.database = database.url();
             job.spawn().await
         }
         Backend::Memory => job.spawn().await,
     }
+}
+
+async fn start_postgres(job: &mut Job) -> Result<PostgresServer> {
+    install::ensure_postgres()?;
+    let database = PostgresServer::launch().await?;
+    job.database = database.url();
+    Ok(database)
 }
 
 /// Starts a server and points `job` at it.
@@ -336,14 +212,15 @@ async fn start_nats(job: &mut Job, fsync: bool) -> Result<(NatsServer, Option<Pr
     job.broker = server.pid().map(Process);
     job.write_credentials(&certificate, |_| format!("tls://open:open@{address}"))?;
     let controller = mesh_sdk::connect(job.dir.join("controller.json")).await?;
-    let topology = pair()?.topology()?.with_event_batches(fsync);
+    let is_ordered = job.setting.workload == Workload::OrderedEvents;
+    let topology = pair(is_ordered)?.topology()?.with_event_batches(fsync);
     mesh_tests::topology::converge(&**controller.administration()?, &topology).await?;
     Ok((server, proxy))
 }
 
 async fn start_rabbitmq() -> Result<RabbitServer> {
     install::ensure_rabbitmq()?;
-    let definitions = definitions_for(&pair()?)
+    let definitions = definitions_for(&pair(false)?)
         .account("mesh", &account(amqp::USER).all_permissions())
         .queue("mesh", amqp::TOOL_QUEUE, &json!({}))
         .binding("mesh", amqp::RPC_EXCHANGE, amqp::TOOL_QUEUE, amqp::TOOL_QUEUE);
@@ -378,19 +255,20 @@ impl Job {
     /// Returns the program that takes the sample.
     fn command(&self) -> Result<Command> {
         let mut command = match self.variant {
-            Variant::TypeScript => {
+            Variant::TypeScript | Variant::NatsJs => {
                 for index in 0..2 {
                     fs::write(self.dir.join(format!("m{index}.toml")), manifest(index, 2))?;
                 }
                 let mut node = Command::new(install::find_node()?.join("node"));
                 node.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/typescript/sample.mjs"));
+                node.env("NODE_PATH", install::install_nats_js()?);
+                node.env("NODE_EXTRA_CA_CERTS", self.dir.join("server.pem"));
                 node
             }
-            Variant::FastStream | Variant::Python => {
+            Variant::FastStream | Variant::NatsPy | Variant::Python | Variant::PythonBlocking => {
                 let mut python = Command::new(install::install_faststream()?);
                 python.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../sdks/python"));
                 python.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/sample.py"));
-                python.arg(format!("{:?}", self.variant));
                 python
             }
             _ => {
@@ -400,8 +278,12 @@ impl Job {
             }
         };
         let Process(broker) = self.broker.ok_or("the broker's process is unknown")?;
-        command.arg(format!("{:?}", self.setting.workload)).arg(&self.dir).arg(broker.to_string());
-        command.arg(&self.url);
+        let Setting { workload, pace: Pace::InFlight(in_flight), size, .. } = self.setting else {
+            return Err("only Rust clients have random arrivals".into());
+        };
+        command.args([format!("{:?}", self.variant), format!("{workload:?}")]).arg(&self.dir);
+        command.args([broker.to_string(), self.url.clone()]);
+        command.args([in_flight.to_string(), (size as u32).to_string()]);
         command.env("MESH_BIN", mesh_binary()?).env("MESH_LOG", "error");
         Ok(command)
     }
@@ -427,7 +309,8 @@ pub(crate) async fn sample(job: Job) -> Result {
     #[cfg(feature = "ruststream")]
     use crate::clients::ruststream::{OnAmqp, OnNats};
 
-    let Setting { backend, workload, in_flight, .. } = job.setting;
+    let Setting { backend, workload, pace, size, .. } = job.setting;
+    SIZE.get_or_init(|| size);
     let hand_written = async |handler| -> Result<Arc<dyn Client>> {
         Ok(match backend {
             Backend::RabbitMq => {
@@ -446,6 +329,11 @@ pub(crate) async fn sample(job: Job) -> Result {
             let connector = Connector::Credentials(&job.dir);
             Arc::new(postgres::Services::start(&connector, &job.database).await?)
         }
+        (variant, _) if workload == Workload::OrderedEvents => {
+            let connector = Connector::Credentials(&job.dir);
+            Arc::new(OrderedPair::start(&connector, &job.stores()?, variant, &job.database).await?)
+        }
+        (Variant::HandWrittenBatches, _) => Arc::new(batches::Batches::start(&job.url).await?),
         (Variant::HandWritten, _) => hand_written(EventHandler::in_memory()).await?,
         (Variant::HandWrittenSqlite, _) => hand_written(sqlite(1)?).await?,
         (Variant::HandWrittenGrouped, _) => hand_written(sqlite(BATCH_SIZE)?).await?,
@@ -455,7 +343,7 @@ pub(crate) async fn sample(job: Job) -> Result {
         (Variant::RustStream, _) => Arc::new(OnNats::start(&job.url).await?),
         (variant, backend) => {
             let connector = if matches!(backend, Backend::Memory) {
-                memory_mesh = InMemoryMesh::start(pair()?).await?;
+                memory_mesh = InMemoryMesh::start(pair(false)?).await?;
                 Connector::Memory(&memory_mesh)
             } else {
                 Connector::Credentials(&job.dir)
@@ -468,8 +356,7 @@ pub(crate) async fn sample(job: Job) -> Result {
             }
         }
     };
-    let sample =
-        workload.measure(&client, job.broker.as_slice(), in_flight, SAMPLE_DURATION).await?;
+    let sample = workload.measure(&client, job.broker.as_slice(), pace, SAMPLE_DURATION).await?;
     println!("{}", serde_json::to_string(&sample)?);
     Ok(())
 }

@@ -4,6 +4,7 @@
 //! headers, wait for the broker's confirmation, skip duplicates and acknowledge each event.
 
 pub(crate) mod amqp;
+pub(crate) mod batches;
 pub(crate) mod handler;
 pub(crate) mod nats;
 pub(crate) mod postgres;

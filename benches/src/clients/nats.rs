@@ -15,7 +15,7 @@ pub(super) const EVENT: Subject = Subject::from_static("mesh.events.m0.placed");
 pub(super) const TOOL: &str = "mesh.tools.m1.echo";
 
 pub(crate) struct Nats {
-    client: async_nats::Client,
+    pub(super) client: async_nats::Client,
     jetstream: jetstream::Context,
 }
 
@@ -51,7 +51,7 @@ impl Nats {
     }
 }
 
-fn headers(list: &[Header<'_>]) -> HeaderMap {
+pub(super) fn headers(list: &[Header<'_>]) -> HeaderMap {
     let mut headers = HeaderMap::new();
     for &(name, value) in list {
         headers.insert(HeaderName::from_static(name), value);

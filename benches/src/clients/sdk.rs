@@ -11,18 +11,21 @@ use mesh_core::port::{Clock as _, Connection};
 use mesh_core::store::{DedupKey, DedupStore as _, Fingerprint, RunKey, RunOutcome};
 use mesh_core::time::Timestamp;
 use mesh_manifest::{Mesh, ModuleManifest};
+use mesh_postgres::PostgresStore;
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_sdk::store::{Store, StoreOptions};
-use mesh_sdk::{Broker, ToolCall};
+use mesh_sdk::{Broker, SubscribeOptions, ToolCall};
 use mesh_transport_util::SystemClock;
 
 use crate::Result;
 use crate::load::{Client, Order, TIMEOUT};
 use crate::project::manifest;
+use crate::rows::Variant;
 
 /// Returns the mesh of a ring of two modules.
-pub(crate) fn pair() -> Result<Mesh> {
-    let parse = |index| ModuleManifest::parse("module.toml", &manifest(index, 2));
+pub(crate) fn pair(is_ordered: bool) -> Result<Mesh> {
+    let delivery = format!("delivery.ordered = {is_ordered}");
+    let parse = |index| ModuleManifest::parse("module.toml", &(manifest(index, 2) + &delivery));
     Ok(Mesh::on_one_node(&"n1".parse()?, [parse(0)?, parse(1)?])?)
 }
 
@@ -113,11 +116,51 @@ async fn start_module(connection: Connection, index: usize, count: usize) -> Res
     let echo = |call: ToolCall| ready(call.decode::<Order>());
     broker.handle("echo", echo).await?;
     let pattern = format!("m{}.placed", (index + count - 1) % count);
-    let handler = |event: mesh_sdk::ReceivedEvent| {
-        ready(event.decode::<Order>().map(|order| order.handled()))
-    };
-    broker.subscribe(pattern.as_str(), handler).await?;
+    broker.subscribe(pattern.as_str(), handle).await?;
     Ok(broker)
+}
+
+async fn handle(event: mesh_sdk::ReceivedEvent) -> std::result::Result<(), mesh_sdk::HandlerError> {
+    event.decode::<Order>()?.handled();
+    Ok(())
+}
+
+/// A publisher, and an ordered module for which all events have the same key.
+pub(crate) struct OrderedPair {
+    sender: Broker,
+    _receiver: Broker,
+}
+
+impl OrderedPair {
+    pub(crate) async fn start(
+        connector: &Connector<'_>,
+        stores: &Path,
+        variant: Variant,
+        database: &str,
+    ) -> Result<Self> {
+        let is_shared = variant == Variant::SdkShared;
+        let delivery = format!("delivery = {{ ordered = true, shared_store = {is_shared} }}");
+        let manifest = ModuleManifest::parse("module.toml", &(manifest(1, 2) + &delivery))?;
+        let mut receiver = Broker::builder(connector.connect("m1", Some(stores)).await?);
+        if variant == Variant::SdkPostgres {
+            let pool = sqlx::PgPool::connect(database).await?;
+            let store = PostgresStore::open(&pool, &mesh_postgres::Options::default()).await?;
+            receiver = receiver.dedup_store(Arc::new(store));
+        }
+        let receiver = receiver.manifest(&manifest).build()?;
+        let options = SubscribeOptions::try_from("m0.placed")?.ordered_by(|_| "key");
+        receiver.subscribe(options, handle).await?;
+        let sender = Broker::builder(connector.connect("m0", None).await?).build()?;
+        Ok(Self { sender, _receiver: receiver })
+    }
+}
+
+#[async_trait]
+impl Client for OrderedPair {
+    async fn publish(&self, order: &Order) -> Result {
+        self.sender.publish("placed", order).await?;
+        Ok(())
+    }
 }
 
 #[async_trait]

@@ -46,6 +46,8 @@ const NODE_OLDEST: u32 = 26;
 const KUBERNETES_CURRENT: &str = "1.34.3";
 /// The version that the benchmark compares the Python SDK with.
 const FASTSTREAM_CURRENT: &str = "0.7.9";
+/// The version of nats.js that the benchmarks compare the TypeScript SDK with.
+const NATS_JS_CURRENT: &str = "3.5.0";
 /// The version of the library that drives Chromium. It has no dependencies.
 const PLAYWRIGHT_CURRENT: &str = "1.66.1";
 
@@ -277,11 +279,23 @@ pub fn ensure_chromium() -> Result<PathBuf, ServerError> {
 
 /// Installs playwright-core, and returns the value of `NODE_PATH` with which Node.js finds it.
 pub fn install_playwright() -> Result<PathBuf, ServerError> {
+    let package = format!("playwright-core@{PLAYWRIGHT_CURRENT}");
+    npm_install(&format!("playwright-{PLAYWRIGHT_CURRENT}"), &[package])
+}
+
+/// Installs nats.js, and returns the value of `NODE_PATH` with which Node.js finds it.
+pub fn install_nats_js() -> Result<PathBuf, ServerError> {
+    let packages =
+        ["transport-node", "jetstream"].map(|name| format!("@nats-io/{name}@{NATS_JS_CURRENT}"));
+    npm_install(&format!("nats-js-{NATS_JS_CURRENT}"), &packages)
+}
+
+fn npm_install(name: &str, packages: &[String]) -> Result<PathBuf, ServerError> {
     let node = find_node()?;
-    let prefix = install_once(&format!("playwright-{PLAYWRIGHT_CURRENT}"), |prefix| {
+    let prefix = install_once(name, |prefix| {
         let mut npm = Command::new(node.join("node"));
         npm.arg(node.join("npm")).args(["install", "--no-audit", "--ignore-scripts", "--prefix"]);
-        run(npm.arg(prefix).arg(format!("playwright-core@{PLAYWRIGHT_CURRENT}")))
+        run(npm.arg(prefix).args(packages))
     })?;
     Ok(prefix.join("node_modules"))
 }
