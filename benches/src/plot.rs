@@ -6,7 +6,7 @@ use crate::Result;
 
 const ROW_HEIGHT: i32 = 20;
 const GROUP_GAP: i32 = 12;
-const BARS_LEFT: i32 = 440;
+const BARS_LEFT: i32 = 530;
 const BARS_WIDTH: f64 = 360.0;
 
 pub(crate) struct Bar {
@@ -25,7 +25,7 @@ pub(crate) fn throughput(bars: &[Bar]) -> Result<String> {
     let mut svg = String::new();
     let mut y = 44;
     let font = ("sans-serif", 17);
-    let root = SVGBackend::with_string(&mut svg, (880, (y + rows) as u32)).into_drawing_area();
+    let root = SVGBackend::with_string(&mut svg, (970, (y + rows) as u32)).into_drawing_area();
     // An opaque background keeps the text legible on dark pages.
     root.fill(&WHITE)?;
     root.draw(&Text::new("Operations per second; each group has its own scale", (12, 12), font))?;
@@ -39,7 +39,7 @@ pub(crate) fn throughput(bars: &[Bar]) -> Result<String> {
             } else {
                 RGBColor(160, 160, 160)
             };
-            root.draw(&Text::new(*client, (250, y), font))?;
+            root.draw(&Text::new(*client, (340, y), font))?;
             root.draw(&Rectangle::new([(BARS_LEFT, y - 1), (right, y + 14)], colour.filled()))?;
             root.draw(&Text::new(format!("{rate:.0}"), (right + 6, y), font))?;
             y += ROW_HEIGHT;
