@@ -151,9 +151,10 @@ impl ConsumerInfo {
     /// The server records each report as the time of the last delivery.
     fn has_recent_progress(&self) -> Option<bool> {
         let now: Timestamp = self.ts.as_ref()?.parse().ok()?;
-        let last_active = self.delivered.last_active.as_ref()?.parse().ok()?;
+        let time = |position: &ConsumerPosition| position.last_active.as_ref()?.parse().ok();
+        let last_active = time(&self.delivered).max(time(&self.ack_floor))?;
         let ack_wait = Duration::from_nanos(self.config.get("ack_wait")?.as_u64()?);
-        // Between two batches, a subscriber briefly has neither a pull nor a delivery.
+        // After its last acknowledgement, a subscriber briefly has neither a pull nor a delivery.
         let limit = if self.num_ack_pending > 0 { ack_wait / 2 } else { Duration::from_secs(1) };
         Some(now.saturating_since(last_active) < limit)
     }

@@ -93,6 +93,31 @@ fn without_consumers() -> Topology {
     nodes().without_stream(StreamName::Nodes).with_stream(spec)
 }
 
+#[test]
+fn subscriber_without_a_pull_shows_in_a_recent_delivery_or_acknowledgement() {
+    let ago = |seconds: u32| format!("2027-01-01T00:00:{:02}Z", 59 - seconds);
+    for (in_flight, delivered, acknowledged, expected) in [
+        (0, Some(0), None, true),
+        (0, Some(5), Some(0), true),
+        (0, Some(5), Some(2), false),
+        (1, Some(5), Some(30), true),
+        (1, Some(30), Some(30), false),
+        (1, None, None, false),
+    ] {
+        let position = |age: Option<u32>| json!({ "stream_seq": 1, "last_active": age.map(ago) });
+        let info = json!({
+            "config": { "ack_wait": 30_000_000_000_u64 },
+            "num_pending": 9,
+            "num_ack_pending": in_flight,
+            "delivered": position(delivered),
+            "ack_floor": position(acknowledged),
+            "ts": ago(0),
+        });
+        let parsed: api::ConsumerInfo = serde_json::from_value(info.clone()).unwrap();
+        assert_eq!(parsed.has_subscriber(), expected, "{info}");
+    }
+}
+
 #[tokio::test]
 async fn malformed_response_is_a_broker_error() {
     for response in [
