@@ -37,7 +37,8 @@ const PAUSE: Duration = Duration::from_secs(60);
 pub struct Staging {
     store_dir: PathBuf,
     target: Option<Target>,
-    paused_until: Instant,
+    /// When to try again, if the last attempt has failed.
+    paused_until: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -54,8 +55,7 @@ impl Staging {
     /// Returns `None` if the system or the server's version rules the link out.
     #[must_use]
     pub fn prepare(store_dir: &Path, version: Version) -> Option<Self> {
-        let staging =
-            Self { store_dir: store_dir.to_owned(), target: None, paused_until: Instant::now() };
+        let staging = Self { store_dir: store_dir.to_owned(), target: None, paused_until: None };
         staging.unlink();
         for entry in entries(Path::new(TMPFS)) {
             if entry.file_name().to_string_lossy().starts_with(PREFIX) {
@@ -76,9 +76,16 @@ impl Staging {
     /// Creates, repairs or removes the link. The server removes it with its stream and when it starts,
     /// and systemd empties the tmpfs when a user logs out.
     pub fn check(&mut self) {
-        if Instant::now() >= self.paused_until && self.link().is_err() {
+        if self.paused_until.is_some_and(|until| Instant::now() < until) {
+            return;
+        }
+        let was_paused = self.paused_until.take().is_some();
+        if let Err(error) = self.link() {
+            if !was_paused {
+                tracing::warn!(%error, "cannot stage batches in {TMPFS}, so they are slower");
+            }
             self.unlink();
-            (self.target, self.paused_until) = (None, Instant::now() + PAUSE);
+            (self.target, self.paused_until) = (None, Some(Instant::now() + PAUSE));
         }
     }
 
@@ -94,8 +101,12 @@ impl Staging {
         };
         let tmpfs = rustix::fs::fstatvfs(&target.handle)?;
         let free = tmpfs.f_bavail.saturating_mul(tmpfs.f_frsize);
-        if free < MAX_BYTES || size(target.dir.path()) > MAX_BYTES {
-            return Err(io::ErrorKind::StorageFull.into());
+        let limit = MAX_BYTES >> 20;
+        if size(target.dir.path()) > MAX_BYTES {
+            return Err(io::Error::other(format!("unfinished batches exceed {limit} MiB")));
+        }
+        if free < MAX_BYTES {
+            return Err(io::Error::other(format!("less than {limit} MiB is free")));
         }
         for link in links.filter(|link| !link.is_symlink()) {
             // Both fail while a batch is open on disk, and the second if there is no stream yet.
