@@ -270,9 +270,10 @@ impl Server {
             }
             Err(failure) => match failure.encode(&mut headers) {
                 payload if payload.len() <= max => payload,
-                _ => {
-                    let truncated = Reason::new(&failure.message);
-                    ToolFailure::new(failure.code, truncated.as_str()).encode(&mut headers)
+                payload => {
+                    let (start, size) = (Reason::new(&failure.message), payload.len());
+                    let message = format!("{} (shortened from {size} bytes)", start.as_str());
+                    ToolFailure::new(failure.code, message).encode(&mut headers)
                 }
             },
         };

@@ -87,6 +87,8 @@ async fn handler_failures_are_sent_to_the_caller() {
     }
     let reply = fixture.raw_request(Message::new(tool("mail", "send"), "{")).await.unwrap();
     assert_eq!(failure(&reply).code, codes::BAD_REQUEST);
+    let shortened = send(&audit, "oversized failure").await.unwrap_err().to_string();
+    assert!(shortened.contains("(shortened from 2097190 bytes)"), "{shortened}");
 }
 
 #[tokio::test]
