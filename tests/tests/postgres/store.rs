@@ -43,6 +43,7 @@ async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
     sqlx::raw_sql(grants).execute(&pool).await.unwrap();
     let store = open(&server.url().replace("postgres@", "app@")).await;
     store.finish(&key(1), SUCCEEDED).await.unwrap();
+    assert!(store.is_shared());
 }
 
 #[tokio::test]

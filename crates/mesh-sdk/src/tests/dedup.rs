@@ -134,6 +134,7 @@ struct Contents {
     stopping: HashSet<RunKey>,
     full: bool,
     hangs: bool,
+    is_shared: bool,
 }
 
 #[async_trait::async_trait]
@@ -169,6 +170,15 @@ impl DedupStore for TestStore {
     fn window(&self) -> Duration {
         Duration::MAX
     }
+
+    fn is_shared(&self) -> bool {
+        self.0.lock().is_shared
+    }
+}
+
+/// Returns an empty store that does or does not say that it is shared.
+pub(super) fn empty_store(is_shared: bool) -> Arc<dyn DedupStore> {
+    Arc::new(TestStore(Mutex::new(Contents { is_shared, ..Contents::default() })))
 }
 
 /// Returns `audit` on a store with the given contents.

@@ -54,16 +54,17 @@ async fn retry_blocks_only_later_events_with_same_key() {
 
 #[tokio::test]
 async fn key_passes_unconfirmed_acknowledgements_only_with_a_shared_store_and_free_handlers() {
-    for (is_shared, started) in [(false, 1), (true, 3)] {
+    for (setting, is_shared, started) in [(false, false, 1), (true, false, 3), (false, true, 3)] {
         let fixture = Fixture::new().await;
         fixture.make_ordered().await;
         let text =
             "name = 'audit'\nversion = '1'\nconsumes = ['mail.>']\n[delivery]\nordered = true";
-        let text = format!("{text}\nshared_store = {is_shared}");
+        let text = format!("{text}\nshared_store = {setting}");
         let manifest = mesh_manifest::ModuleManifest::parse("module.toml", &text).unwrap();
         let fake = fixture.fake("audit");
         fake.faults.lock().hang = Some(Operation::Settle);
-        let audit = fake.builder().manifest(&manifest).concurrency(3).build().unwrap();
+        let builder = fake.builder().dedup_store(super::dedup::empty_store(is_shared));
+        let audit = builder.manifest(&manifest).concurrency(3).build().unwrap();
         let runs = listen_in_order(&audit).await;
         for number in 0..5 {
             fixture.publish(('a', number, 0)).await;

@@ -231,3 +231,8 @@ async fn full_tier_order_survives_every_fault_with_a_shared_store() {
 async fn full_tier_order_survives_every_fault_on_a_cluster() {
     order_survives_every_fault(Kind::Cluster, Stores::Separate).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_tier_order_survives_every_fault_on_a_cluster_with_a_shared_store() {
+    order_survives_every_fault(Kind::Cluster, Stores::Shared).await;
+}
