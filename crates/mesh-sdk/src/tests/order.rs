@@ -63,7 +63,7 @@ async fn key_passes_unconfirmed_acknowledgements_only_with_a_shared_store_and_fr
         let manifest = mesh_manifest::ModuleManifest::parse("module.toml", &text).unwrap();
         let fake = fixture.fake("audit");
         fake.faults.lock().hang = Some(Operation::Settle);
-        let builder = fake.builder().dedup_store(super::dedup::empty_store(is_shared));
+        let builder = fake.builder().dedup_store(dedup::empty_store(is_shared));
         let audit = builder.manifest(&manifest).concurrency(3).build().unwrap();
         let runs = listen_in_order(&audit).await;
         for number in 0..5 {
