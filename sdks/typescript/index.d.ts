@@ -53,6 +53,15 @@ export class Service {
   /** Calls one of `calls`. See {@link Broker.request}. */
   request<T = unknown>(tool: string, input: unknown, options?: RequestOptions): Promise<T>;
 
+  /** Returns SQL that adds an event to a transaction. See {@link Broker.outboxStatement}. */
+  outboxStatement(event: string, data: unknown, options: OutboxOptions): Promise<Statement>;
+
+  /** Returns SQL that cancels a delayed event. See {@link Broker.cancelStatement}. */
+  cancelStatement(event: string, id: string): Promise<Statement>;
+
+  /** Returns SQL that records a handled event in a transaction. See {@link Broker.inboxStatement}. */
+  inboxStatement(event: ReceivedEvent): Statement;
+
   /**
    * Returns the text of the manifest file. It has the JSON Schema of each tool and emitted event
    * whose library exports one, as zod 4.2 and ArkType do. Any other is omitted with a warning.
@@ -166,10 +175,14 @@ export class TestMesh {
 
   /**
    * Waits until every event has been handled or dead-lettered, and skips the delays between retries.
+   * It also waits for the outbox, but not for delayed events that are not due.
    *
    * @throws {MeshError} `timed_out` if handlers are still busy after `timeoutMs`. Default: 30 s.
    */
   settle(options?: { timeoutMs?: number }): Promise<History>;
+
+  /** Lets `durationMs` pass, and settles. Each delayed event is published and handled at its own time. */
+  advance(durationMs: number, options?: { timeoutMs?: number }): Promise<History>;
 
   /** Cancels the running handlers, and stops the service. */
   close(): Promise<void>;
@@ -219,6 +232,8 @@ export interface ConnectOptions {
   graceMs?: number;
   /** The address at which to serve `/livez`, `/readyz` and `/metrics`, such as `0.0.0.0:9464`. */
   endpoints?: string;
+  /** The URL of a PostgreSQL database, without a pooler, for the outbox, the inbox and the deduplication store. */
+  postgres?: string | undefined;
   /** Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`. */
   env?: Record<string, string | undefined>;
 }
@@ -250,6 +265,31 @@ export interface Broker {
    * event may have been stored.
    */
   publish(event: string, data: unknown, options?: PublishOptions): Promise<Published>;
+
+  /**
+   * Returns SQL that adds one of the manifest's `emits` to a transaction, and selects its `id`.
+   *
+   * The event is checked as by {@link publish}. It is published once the transaction has committed, and
+   * not before its `delayMs` or `at`. This needs the option `postgres`, but no broker.
+   *
+   * ```ts
+   * await client.query(await broker.outboxStatement("order.placed", { id: 7 }, { key: 7 }));
+   * ```
+   */
+  outboxStatement(event: string, data: unknown, options: OutboxOptions): Promise<Statement>;
+
+  /** Returns SQL that cancels the delayed event with this name and ID, and selects whether it was `cancelled` in time. */
+  cancelStatement(event: string, id: string): Promise<Statement>;
+
+  /**
+   * Returns SQL that records `event` in the handler's transaction, and selects whether it is the `first` to
+   * do so. Run it first, and change nothing if it is not. It waits for another transaction with the same event.
+   *
+   * ```ts
+   * const { rows } = await client.query(broker.inboxStatement(event));
+   * ```
+   */
+  inboxStatement(event: ReceivedEvent): Statement;
 
   /**
    * Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
@@ -335,6 +375,22 @@ export interface PublishOptions {
   headers?: MessageHeaders;
   /** Overrides the active trace, and what is inherited from the running handler. */
   context?: Context;
+}
+
+export interface OutboxOptions extends PublishOptions {
+  /** Events with the same key, such as the ID of an order, are published in the order of their commits. */
+  key: string | number;
+  /** How long the event is held back, from when the statement is executed. */
+  delayMs?: number;
+  /** The time until which it is held back, by the database's clock. */
+  at?: Date;
+}
+
+/** SQL and its parameters, as the `query` of node-postgres takes them. It has no effect until it is executed. */
+export interface Statement {
+  /** With `$1`, `$2` and so on for the values. */
+  text: string;
+  values: (string | null)[];
 }
 
 export interface Published {

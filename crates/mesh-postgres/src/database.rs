@@ -6,15 +6,18 @@ use std::{fmt, io};
 use mesh_core::time::Backoff;
 use sha2::{Digest as _, Sha256};
 use sqlx::postgres::PgConnectOptions;
-use sqlx::{ConnectOptions as _, Executor as _, PgConnection, PgPool};
+use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgConnection, PgPool};
 
 use crate::{Error, Options};
 
 /// The version that the first migration creates. An older schema is refused, because its keys are
 /// hashes of other fields, and every handled event would look new.
 const FIRST_VERSION: i32 = 2;
-const MIGRATIONS: &[&str] =
-    &[include_str!("../migrations/2.sql"), include_str!("../migrations/3.sql")];
+const MIGRATIONS: &[&str] = &[
+    include_str!("../migrations/2.sql"),
+    include_str!("../migrations/3.sql"),
+    include_str!("../migrations/4.sql"),
+];
 
 pub(crate) const RECONNECT_BACKOFF: Backoff =
     Backoff { min: Duration::from_millis(50), max: Duration::from_secs(1) };
@@ -53,6 +56,31 @@ const SESSION_SETTINGS: [(&str, &str); 9] = [
 /// [`Error::Migrate`], after which nothing has changed.
 pub async fn migrate(pool: &PgPool) -> Result<(), Error> {
     apply_migrations(pool).await.map_err(Error::Migrate)
+}
+
+/// Migrates the database, and fails unless the pool's role can use all of it. A missing privilege would
+/// otherwise show only with the first event that needs it.
+pub(crate) async fn prepare(pool: &PgPool) -> Result<(), Error> {
+    // Reading the version needs privileges too, and a migration can add tables.
+    check_privileges(pool).await?;
+    migrate(pool).await?;
+    check_privileges(pool).await
+}
+
+async fn check_privileges(pool: &PgPool) -> Result<(), Error> {
+    let sql = "SELECT format('GRANT USAGE ON SCHEMA _mesh TO %1$I; '
+            'GRANT USAGE ON ALL SEQUENCES IN SCHEMA _mesh TO %1$I; '
+            'GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA _mesh TO %1$I', current_user)
+        FROM pg_namespace AS schema JOIN pg_class AS object ON relnamespace = schema.oid
+        WHERE nspname = '_mesh' AND NOT (has_schema_privilege(schema.oid, 'USAGE') AND CASE
+            WHEN relname = 'outbox_position' THEN has_sequence_privilege(object.oid, 'USAGE')
+            WHEN relname = 'migrations' THEN has_table_privilege(object.oid, 'SELECT')
+            WHEN relkind = 'r' THEN (SELECT bool_and(has_table_privilege(object.oid, privilege))
+                FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege)
+            ELSE true END)
+        LIMIT 1";
+    let grants = sqlx::query_scalar(sql).fetch_optional(pool).await.map_err(Error::Migrate)?;
+    grants.map_or(Ok(()), |grants| Err(Error::Privileges { grants }))
 }
 
 async fn apply_migrations(pool: &PgPool) -> sqlx::Result<()> {
@@ -107,6 +135,50 @@ impl Connector {
         with_timeout(check_settings(&mut connection)).await?;
         Ok(connection)
     }
+}
+
+/// Why the store and the relay cannot open their sessions.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionError {
+    /// The server cannot be reached, or is starting or stopping.
+    #[error(transparent)]
+    Unavailable(sqlx::Error),
+    /// The server refuses the role or its password.
+    #[error(transparent)]
+    Login(sqlx::Error),
+    /// A pooler has refused or dropped the session's settings.
+    #[error(transparent)]
+    Pooler(sqlx::Error),
+    /// Any other cause, such as an unknown database or an untrusted certificate.
+    #[error(transparent)]
+    Other(sqlx::Error),
+}
+
+/// Opens one session with the pool's options. A pool would retry, and then report only its timeout.
+///
+/// # Errors
+/// [`SessionError`].
+pub async fn probe(pool: &PgPool) -> Result<(), SessionError> {
+    let error = match Connector::new(pool, &Options::default()).connect("mesh probe").await {
+        Ok(connection) => {
+            // An unannounced end only leaves a line in the server's log.
+            drop(with_timeout(connection.close()).await);
+            return Ok(());
+        }
+        Err(error) => error,
+    };
+    let code = error.as_database_error().and_then(|error| error.code()).unwrap_or_default();
+    let kind = match (&error, &*code) {
+        // rustls reports a certificate in this way.
+        (sqlx::Error::Io(error), _) if error.kind() == io::ErrorKind::InvalidData => {
+            SessionError::Other
+        }
+        (sqlx::Error::Io(_), _) | (_, "57P03" | "53300") => SessionError::Unavailable,
+        (_, "28000" | "28P01") => SessionError::Login,
+        (sqlx::Error::Configuration(_), _) | (_, "08P01") => SessionError::Pooler,
+        _ => SessionError::Other,
+    };
+    Err(kind(error))
 }
 
 /// Fails if a pooler has dropped the [`SESSION_SETTINGS`]. Behind it, session locks would stay with

@@ -9,16 +9,18 @@ use std::time::Duration;
 use mesh_core::event::{EventId, EventPattern};
 use mesh_core::store::{DedupKey, Fingerprint};
 use mesh_core::subject::Filter;
+use mesh_sdk::ReceivedEvent;
 use mesh_service::{Context, Event, Failure, Handler, Result};
 use serde::Serialize;
 use sqlx::PgConnection;
 use tokio::time::sleep;
 
+use crate::attachment::Attachment;
 use crate::database::column;
-use crate::outbox::NewEvent;
+use crate::event::NewEvent;
 use crate::store::{Digest, UPKEEP_INTERVAL, digest};
 use crate::transactions::Lease;
-use crate::{Database, Error, Outbox};
+use crate::{Error, Outbox, PublishOptions};
 
 /// How long the store may take to notice an outage that has hit a handler.
 const NOTICE_TIME: Duration = UPKEEP_INTERVAL.saturating_mul(2);
@@ -46,8 +48,33 @@ impl<S: Send + Sync> Transaction<S> {
     where
         E: Event + Serialize,
     {
-        self.events.push(self.outbox.prepare(&key.to_string(), event)?);
-        Ok(())
+        self.publish_with(key, event, PublishOptions::new()).map(drop)
+    }
+
+    /// Like [`publish`](Self::publish), with a delay, an ID or headers. Returns the event's ID.
+    ///
+    /// # Errors
+    /// Fails like `publish`.
+    pub fn publish_with<E: Event + Serialize>(
+        &mut self,
+        key: impl fmt::Display,
+        event: &E,
+        options: PublishOptions,
+    ) -> Result<EventId, Error> {
+        let event = self.outbox.prepare(&key.to_string(), event, options)?;
+        Ok(self.events.push_mut(event).id.clone())
+    }
+
+    /// Cancels a delayed event if the transaction commits, and returns whether that was in time.
+    ///
+    /// # Errors
+    /// Fails like [`Outbox::cancel`].
+    pub async fn cancel<E: Event>(&mut self, id: &str) -> Result<bool, Error> {
+        let name = self.outbox.declared_name::<E>()?;
+        let count = self.events.len();
+        self.events.retain(|it| !(it.due.is_some() && it.name == name && it.id.as_str() == id));
+        let was_stored = self.outbox.cancel::<E>(&mut self.lease.transaction, id).await?;
+        Ok(was_stored || self.events.len() < count)
     }
 
     /// Returns the state, the metadata of the event, and the means to call tools. What the context
@@ -121,11 +148,22 @@ pub fn inbox<S: Send + Sync + 'static, E: Event>(
 
 /// Returns the name under which the SDK records a handler, or `None` if the pattern is invalid, in
 /// which case the service does not start.
-fn handler_name(pattern: &str) -> Option<Filter> {
+pub(crate) fn handler_name(pattern: &str) -> Option<Filter> {
     match EventPattern::new(pattern).ok()?.filters() {
         [only] => Some(only.clone()),
         _ => Filter::new(pattern).ok(),
     }
+}
+
+/// Returns the key under which the store records the event for `handler`.
+pub(crate) fn record_key(handler: Filter, received: &ReceivedEvent) -> Digest {
+    digest(&DedupKey {
+        consumer: received.consumer.clone(),
+        handler,
+        module: received.module.clone(),
+        name: received.name.clone(),
+        event: received.event.id().clone(),
+    })
 }
 
 struct Inbox<H> {
@@ -141,16 +179,10 @@ where
 {
     async fn call(&self, context: Context<S>, event: E) -> Result {
         let client = context.client().clone();
-        let database: &Database =
+        let database: &Attachment =
             client.extension().ok_or("an inbox handler needs `mesh_postgres::attach`")?;
         let received = context.request().event().ok_or("an inbox handler serves only events")?;
-        let key = digest(&DedupKey {
-            consumer: received.consumer.clone(),
-            handler: self.name.clone().ok_or("the event's name is invalid")?,
-            module: received.module.clone(),
-            name: received.name.clone(),
-            event: received.event.id().clone(),
-        });
+        let key = record_key(self.name.clone().ok_or("the event's name is invalid")?, received);
         let fingerprint = Fingerprint::of(&received.event);
 
         // Without the store's lock, other processes take over the event and end this transaction.
@@ -167,7 +199,7 @@ where
 impl<H> Inbox<H> {
     async fn transact<S: Send + Sync, E: Send>(
         &self,
-        database: &Database,
+        database: &Attachment,
         key: &Digest,
         fingerprint: Fingerprint,
         context: Context<S>,
@@ -182,8 +214,9 @@ impl<H> Inbox<H> {
         let result = self.handler.call(&mut tx, event).await;
         let Transaction { mut lease, events, .. } = tx;
 
+        let has_events = !events.is_empty();
         let recorded = match result {
-            Ok(()) => record(&mut lease.transaction, database, key, fingerprint, &events)
+            Ok(()) => record(&mut lease.transaction, database, key, fingerprint, events)
                 .await
                 .map_err(Into::into),
             Err(error) => Err(error),
@@ -191,7 +224,7 @@ impl<H> Inbox<H> {
         let (error, is_connected) = match recorded {
             Ok(Record::First) => match database.transactions.commit(lease).await {
                 Ok(()) => {
-                    if !events.is_empty() {
+                    if has_events {
                         database.outbox.wake_relay();
                     }
                     return Ok(());
@@ -229,11 +262,15 @@ enum Record {
 /// Marks the handled event as processed, and adds the handler's events to the outbox.
 async fn record(
     connection: &mut PgConnection,
-    database: &Database,
+    database: &Attachment,
     key: &Digest,
     fingerprint: Fingerprint,
-    events: &[NewEvent],
+    events: Vec<NewEvent>,
 ) -> sqlx::Result<Record> {
+    // The two statements give positions at different times, so all events must take the same one.
+    let (plain, others) =
+        if events.iter().all(NewEvent::is_plain) { (events, vec![]) } else { (vec![], events) };
+    let events = plain.as_slice();
     let sql = "SELECT _mesh.finish_inbox(
         $1, now() + make_interval(secs => $2), $3, $4, $5, $6, $7, $8, $9, $10, $11, $12)";
     let query = sqlx::query_scalar(sql)
@@ -241,7 +278,7 @@ async fn record(
         .bind(database.store.shared.retention.as_secs_f64())
         .bind(&database.outbox.0.module)
         .bind(column(events, |event| event.key))
-        .bind(column(events, |event| event.name))
+        .bind(column(events, |event| event.name.as_str()))
         .bind(column(events, |event| event.id.as_str()))
         .bind(column(events, |event| event.context.cause.as_ref().map(EventId::as_str)))
         .bind(column(events, |event| event.context.trace.traceparent.as_deref()))
@@ -249,7 +286,10 @@ async fn record(
         .bind(column(events, |event| event.context.trace.baggage.as_deref()))
         .bind(column(events, |event| event.data.as_str()))
         .bind(fingerprint.to_bits());
-    let is_first = query.fetch_one(connection).await?;
+    let is_first = query.fetch_one(&mut *connection).await?;
+    if is_first && !others.is_empty() {
+        NewEvent::insert_all(others, connection, &database.outbox.0.module).await?;
+    }
     Ok(if is_first { Record::First } else { Record::Duplicate })
 }
 

@@ -1,6 +1,9 @@
 #![doc = include_str!("../README.md")]
 
+mod attachment;
 mod database;
+mod delayed;
+mod event;
 mod inbox;
 mod outbox;
 mod relay;
@@ -9,22 +12,28 @@ mod transactions;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 pub use database::migrate;
-use futures_util::future::BoxFuture;
+pub use event::PublishOptions;
 pub use inbox::{InboxHandler, Transaction, inbox};
 use mesh_core::dead_letter::DeadLetter;
 use mesh_core::topology::EventLimits;
-use mesh_service::{Client, Extension, Service};
+use mesh_service::Service;
 pub use outbox::{Backlog, Outbox, RefusedEvent};
 use sqlx::PgPool;
 use sqlx::postgres::PgConnectOptions;
 pub use store::PostgresStore;
 
-use crate::database::Connector;
-use crate::transactions::Transactions;
+use crate::attachment::Attachment;
+use crate::delayed::Schedule;
+
+/// What `mesh runtime` shares with typed services.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::attachment::{Attachment, Statement};
+    pub use crate::database::{SessionError, probe};
+}
 
 /// An error from preparing the database or using the outbox.
 #[derive(thiserror::Error)]
@@ -46,6 +55,14 @@ pub enum Error {
     /// The tables cannot be created or updated.
     #[error("cannot migrate the schema `_mesh`: {0}")]
     Migrate(sqlx::Error),
+    /// The role lacks privileges in the schema `_mesh`.
+    #[error(
+        "the database role lacks privileges; as the owner of the schema `_mesh`, run: {grants}"
+    )]
+    Privileges {
+        /// The statements that grant them.
+        grants: String,
+    },
     /// The store cannot open its own connection, or that connection leads to a pooler.
     #[error(
         "cannot open a session: {0}; behind a connection pooler, set `Options::direct` to the \
@@ -123,54 +140,12 @@ pub async fn attach_with<S: Send + Sync + 'static>(
     options: Options,
 ) -> Result<(Service<S>, Outbox), Error> {
     let manifest = service.manifest()?;
-    let outbox = Outbox::new(pool.clone(), &manifest);
     // The service will only print its manifest, which must not change the database.
     if std::env::var_os("MESH_PRINT_MANIFEST").is_some_and(|value| value == "1") {
-        return Ok((service, outbox));
+        let schedule = Schedule::unused(manifest.name.to_string());
+        return Ok((service, Outbox::new(pool.clone(), &manifest, schedule)));
     }
-    let store = Arc::new(PostgresStore::open(pool, &options).await?);
-    let database = Database {
-        pool: pool.clone(),
-        connector: Connector::new(pool, &options),
-        store: Arc::clone(&store),
-        outbox: outbox.clone(),
-        transactions: Transactions::new(pool, store.shared.owner),
-    };
-    Ok((service.dedup_store(store).extension(database), outbox))
-}
-
-/// What [`attach`] adds to a service.
-#[derive(Debug)]
-struct Database {
-    pool: PgPool,
-    connector: Connector,
-    store: Arc<PostgresStore>,
-    outbox: Outbox,
-    transactions: Transactions,
-}
-
-impl Extension for Database {
-    fn start(&self, client: &Client) -> BoxFuture<'static, ()> {
-        self.outbox.0.broker.get_or_init(|| client.broker().clone());
-        Box::pin(relay::run(self.outbox.clone(), self.connector.clone(), client.broker().clone()))
-    }
-
-    fn flush(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            if let Err(error) = self.outbox.flush().await {
-                tracing::warn!(%error, "cannot flush the outbox");
-            }
-        })
-    }
-
-    fn is_healthy(&self) -> bool {
-        self.store.is_connected() && !self.outbox.0.is_stalled.load(Ordering::Relaxed)
-    }
-
-    fn is_idle(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async {
-            self.outbox.wake_relay();
-            self.store.is_idle() && matches!(self.outbox.next_position().await, Ok(None))
-        })
-    }
+    let attachment = Attachment::open(pool, &options, &manifest).await?;
+    let (store, outbox) = (Arc::clone(&attachment.store), attachment.outbox.clone());
+    Ok((service.dedup_store(store).extension(attachment), outbox))
 }

@@ -5,10 +5,12 @@ use std::collections::HashSet;
 use std::fmt::Display;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use mesh_core::event::{self, EventId};
+use mesh_core::event::{self, EventId, encode_header};
 use mesh_core::json::JsonText;
+use mesh_core::message::HeaderValue;
+use mesh_core::port::{ErrorKind, Operation, TransportError};
 use mesh_core::time::Timestamp;
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::{Broker, HandlerContext, PublishError};
@@ -17,8 +19,10 @@ use serde::Serialize;
 use sqlx::{Executor as _, PgConnection, PgPool};
 use tokio::sync::Notify;
 
-use crate::Error;
 use crate::database::hash_number;
+use crate::delayed::{Schedule, real_time};
+use crate::event::{NewEvent, encode_headers};
+use crate::{Error, PublishOptions};
 
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -34,6 +38,7 @@ pub(crate) struct Inner {
     pub(crate) module: String,
     /// The declared events, without the module.
     emits: HashSet<String>,
+    pub(crate) schedule: Schedule,
     /// Set when the service starts.
     pub(crate) broker: OnceLock<Broker>,
     pub(crate) activity: Notify,
@@ -41,20 +46,11 @@ pub(crate) struct Inner {
     pub(crate) is_stalled: AtomicBool,
 }
 
-/// An event that is not in the table yet.
-pub(crate) struct NewEvent {
-    pub(crate) key: i64,
-    pub(crate) name: &'static str,
-    pub(crate) id: EventId,
-    pub(crate) context: HandlerContext,
-    pub(crate) data: JsonText,
-}
-
 /// The number of events in an [`Outbox`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// All events that are not published yet.
+    /// All events that are not published yet, except delayed ones that are still waiting.
     pub events: u64,
     /// The events that the broker has [refused](Outbox::refused).
     pub refused: u64,
@@ -77,11 +73,14 @@ pub struct RefusedEvent {
 }
 
 impl Outbox {
-    pub(crate) fn new(pool: PgPool, manifest: &ModuleManifest) -> Self {
+    pub(crate) const CANCEL: &str = "SELECT _mesh.cancel($1, $2, $3) AS cancelled";
+
+    pub(crate) fn new(pool: PgPool, manifest: &ModuleManifest, schedule: Schedule) -> Self {
         Self(Arc::new(Inner {
             pool,
             module: manifest.name.to_string(),
             emits: manifest.emits.iter().map(ToString::to_string).collect(),
+            schedule,
             broker: OnceLock::new(),
             activity: Notify::new(),
             is_stalled: AtomicBool::new(false),
@@ -114,43 +113,103 @@ impl Outbox {
         key: impl Display + Send,
         event: &E,
     ) -> Result<EventId, Error> {
-        let NewEvent { key, name, id, context, data } = self.prepare(&key.to_string(), event)?;
-        let sql = "INSERT INTO _mesh.outbox
-            (key, module, name, id, cause, traceparent, tracestate, baggage, data)
-            VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)";
-        let insert = sqlx::query(sql)
-            .bind(key)
-            .bind(&self.0.module)
-            .bind(name)
-            .bind(id.as_str())
-            .bind(context.cause.as_ref().map(EventId::as_str))
-            .bind(context.trace.traceparent)
-            .bind(context.trace.tracestate)
-            .bind(context.trace.baggage)
-            .bind(data.as_str());
-        transaction.execute(insert).await?;
+        self.publish_with(transaction, key, event, PublishOptions::new()).await
+    }
+
+    /// Like [`publish`](Self::publish), with a delay, an ID or headers.
+    ///
+    /// A delayed event takes its place among those of its key when it is due, and is never published
+    /// before that.
+    ///
+    /// ```
+    /// # #[derive(serde::Serialize)] struct Expired { id: i64 }
+    /// # impl mesh_service::Event for Expired { const NAME: &str = "shop.expired"; }
+    /// # use {mesh_postgres::{Outbox, PublishOptions}, std::time::Duration};
+    /// # async fn run(tx: &mut sqlx::PgConnection, outbox: Outbox) -> mesh_service::Result {
+    /// let options = PublishOptions::new().delay(Duration::from_mins(10));
+    /// let id = outbox.publish_with(tx, 7, &Expired { id: 7 }, options).await?;
+    /// assert!(outbox.cancel::<Expired>(tx, id.as_str()).await?);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Fails like `publish`.
+    pub async fn publish_with<E: Event + Serialize>(
+        &self,
+        transaction: &mut PgConnection,
+        key: impl Display + Send,
+        event: &E,
+        options: PublishOptions,
+    ) -> Result<EventId, Error> {
+        let event = self.prepare(&key.to_string(), event, options)?;
+        let id = event.id.clone();
+        event.insert(transaction, &self.0.module).await?;
         self.wake_relay();
         Ok(id)
     }
 
-    /// Validates an event, and gives it an ID and the current cause and trace.
-    pub(crate) fn prepare<E>(&self, key: &str, event: &E) -> Result<NewEvent, Error>
-    where
-        E: Event + Serialize,
-    {
+    /// Cancels a delayed event if the transaction commits. Returns whether that was in time: `false`
+    /// means that no event of this type and ID is waiting. See [`publish_with`](Self::publish_with) for
+    /// an example.
+    ///
+    /// # Errors
+    /// [`Error::Service`] if the event is undeclared, or [`Error::Database`].
+    pub async fn cancel<E: Event>(
+        &self,
+        transaction: &mut PgConnection,
+        id: &str,
+    ) -> Result<bool, Error> {
+        let query = sqlx::query_scalar(Self::CANCEL).bind(&self.0.module);
+        Ok(query.bind(self.declared_name::<E>()?).bind(id).fetch_one(transaction).await?)
+    }
+
+    /// Serializes a typed event, with the current cause and trace.
+    pub(crate) fn prepare<E: Event + Serialize>(
+        &self,
+        key: &str,
+        event: &E,
+        options: PublishOptions,
+    ) -> Result<NewEvent, Error> {
+        let invalid = |error: PublishError| Error::Service(error.into());
         let name = self.declared_name::<E>()?;
-        let data = JsonText::from_value(event)
-            .map_err(|error| mesh_service::Error::from(PublishError::from(error)))?;
+        let data = JsonText::from_value(event).map_err(|error| invalid(error.into()))?;
         let size = data.as_bytes().len();
-        let limit = event::Event::MAX_DATA_BYTES;
+        let context = self.0.broker.get().map(Broker::current_context).unwrap_or_default();
+        self.new_event(key, name, data, context, options).map_err(|error| match error {
+            PublishError::Transport(error) if error.kind() == ErrorKind::TooLarge => {
+                Error::TooLarge { name: E::NAME, size, limit: event::Event::MAX_DATA_BYTES }
+            }
+            error => invalid(error),
+        })
+    }
+
+    /// Refuses what the relay could never publish, and gives the event an ID if it has none.
+    pub(crate) fn new_event(
+        &self,
+        key: &str,
+        name: &str,
+        data: JsonText,
+        context: HandlerContext,
+        PublishOptions { id, schema, headers, due }: PublishOptions,
+    ) -> Result<NewEvent, PublishError> {
+        let (size, limit) = (data.as_bytes().len(), event::Event::MAX_DATA_BYTES);
         if size > limit {
-            return Err(Error::TooLarge { name: E::NAME, size, limit });
+            let detail = format!("the event data has {size} bytes, the limit is {limit}");
+            let error = TransportError::new(ErrorKind::TooLarge, Operation::Append);
+            return Err(error.with_detail(detail).into());
         }
+        if let Some(schema) = &schema {
+            HeaderValue::new(encode_header(schema))?;
+        }
+        let now = Timestamp::UNIX_EPOCH.saturating_add(real_time());
         Ok(NewEvent {
             key: hash_number(&[&self.0.module, key]),
-            name,
-            id: EventId::v7(now(), rand::random()),
-            context: self.0.broker.get().map(Broker::current_context).unwrap_or_default(),
+            name: name.to_owned(),
+            id: id.unwrap_or_else(|| EventId::v7(now, rand::random())),
+            context,
+            schema,
+            headers: encode_headers(&headers),
+            due: due.map(|due| self.0.schedule.adjust(due)),
             data,
         })
     }
@@ -243,15 +302,11 @@ impl Outbox {
         self.0.activity.notify_one();
     }
 
-    fn declared_name<E: Event>(&self) -> Result<&'static str, Error> {
+    pub(crate) fn declared_name<E: Event>(&self) -> Result<&'static str, Error> {
         let name = E::NAME.strip_prefix(&self.0.module).and_then(|rest| rest.strip_prefix('.'));
         name.filter(|name| self.0.emits.contains(*name)).ok_or_else(|| {
             let type_name = type_name::<E>();
             mesh_service::Error::Undeclared { name: E::NAME, method: "emits", type_name }.into()
         })
     }
-}
-
-fn now() -> Timestamp {
-    Timestamp::from_millis(0).saturating_add(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
 }

@@ -26,6 +26,9 @@
 //!    rate. A release is always safe, because the row is checked again. A refused row is not released
 //!    until the application retries it.
 //!
+//! The relay also moves [delayed](crate::delayed) events into the outbox. Many can fall due at once, so
+//! it moves more only as it publishes them, and new events do not queue behind them all.
+//!
 //! An advisory lock lets one replica work at a time, and is given up when there is nothing to do.
 //! Order does not depend on it: every relay publishes a row only after the earlier ones of its key are
 //! confirmed, so one that continues after losing the lock can only repeat events.
@@ -46,6 +49,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::Outbox;
 use crate::database::{Connector, RECONNECT_BACKOFF, column, hash_number, with_timeout};
+use crate::event::decode_headers;
 
 /// The limits of the rows in flight. One further row may exceed the bytes.
 const MAX_ROWS: i64 = 1024;
@@ -60,6 +64,9 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 /// How long an idle relay keeps the lock, which saves two statements for each event of a steady flow.
 const LINGER: Duration = Duration::from_millis(20);
+/// How often the relay looks for delayed events that are due, and the most that it moves at once.
+const DUE_INTERVAL: Duration = Duration::from_millis(200);
+const DUE_ROWS: i64 = 256;
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Well above the 15 s in which a frozen relay loses its lock, and the time that a lane takes to
@@ -136,6 +143,8 @@ async fn serve(outbox: &Outbox, connector: &Connector, broker: &Broker) -> sqlx:
         in_flight: HashMap::new(),
         last_busy: Instant::now(),
         next_release: Instant::now(),
+        next_move: Instant::now(),
+        has_more_due: false,
     };
     let mut interval = MIN_POLL_INTERVAL;
     let mut ended = Vec::new();
@@ -167,6 +176,8 @@ struct Relay<'a> {
     in_flight: HashMap<i64, Load>,
     last_busy: Instant,
     next_release: Instant,
+    next_move: Instant,
+    has_more_due: bool,
 }
 
 #[derive(Default)]
@@ -201,6 +212,8 @@ struct Row {
     id: String,
     cause: Option<String>,
     trace: TraceContext,
+    schema: Option<String>,
+    headers: Option<String>,
     data: String,
 }
 
@@ -224,6 +237,7 @@ impl Relay<'_> {
         if Instant::now() >= self.next_release {
             self.release_oldest().await?;
         }
+        self.move_due().await?;
         let rows = self.start_lanes().await?;
         if rows == BATCH_ROWS {
             // This read skips the keys of the first, so their backlog does not delay other keys.
@@ -235,6 +249,17 @@ impl Relay<'_> {
             self.unlock().await?;
         }
         Ok(rows > 0)
+    }
+
+    async fn move_due(&mut self) -> sqlx::Result<()> {
+        let schedule = &self.outbox.0.schedule;
+        let can_continue = self.has_more_due && self.rows_in_flight() < DUE_ROWS;
+        if can_continue || Instant::now() >= self.next_move || schedule.has_test_clock() {
+            self.has_more_due =
+                schedule.move_due(&mut self.connection, DUE_ROWS).await? == DUE_ROWS;
+            self.next_move = Instant::now() + DUE_INTERVAL;
+        }
+        Ok(())
     }
 
     fn rows_in_flight(&self) -> i64 {
@@ -261,7 +286,7 @@ impl Relay<'_> {
         let free_bytes = MAX_BYTES - self.in_flight.values().map(|load| load.bytes).sum::<i64>();
         let sql =
             "SELECT number, key, waits_for, name, id, cause, traceparent, tracestate, baggage,
-                data, coalesce(
+                schema, headers, data, coalesce(
                     (SELECT waits_for FROM _mesh.outbox
                     WHERE parked AND key = next.key AND position < next.position
                     ORDER BY position DESC LIMIT 1),
@@ -398,6 +423,8 @@ impl Row {
             cause: row.try_get("cause")?,
             // An invalid trace would otherwise keep the event from being published.
             trace: trace.sanitised(),
+            schema: row.try_get("schema")?,
+            headers: row.try_get("headers")?,
             data: row.try_get("data")?,
         })
     }
@@ -409,6 +436,12 @@ impl Row {
         }
         if !self.trace.is_empty() {
             event = event.trace_context(self.trace.clone());
+        }
+        if let Some(schema) = &self.schema {
+            event = event.schema(schema);
+        }
+        if let Some(headers) = &self.headers {
+            event = event.extra_headers(decode_headers(headers)?);
         }
         let data: &RawValue = serde_json::from_str(&self.data)?;
         broker.publish(event, data).await?;
@@ -457,6 +490,8 @@ mod tests {
             id: "e1".to_owned(),
             cause: None,
             trace: TraceContext::default(),
+            schema: None,
+            headers: None,
             data: "{}".to_owned(),
         };
         let is_permanent = |kind| {

@@ -19,7 +19,7 @@ use sqlx::{Executor as _, PgConnection, PgPool};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::database::{Connector, RECONNECT_BACKOFF, column, hash, migrate, with_timeout};
+use crate::database::{Connector, RECONNECT_BACKOFF, column, hash, prepare, with_timeout};
 use crate::{Error, Options};
 
 const MAX_BATCH: usize = 256;
@@ -111,13 +111,13 @@ impl Action {
 }
 
 impl PostgresStore {
-    /// [Migrates](migrate) the database, and opens one connection in addition to those of the pool.
+    /// [Migrates](crate::migrate) the database, and opens one connection in addition to those of the pool.
     /// The store reconnects by itself.
     ///
     /// # Errors
-    /// [`Error::Migrate`] or [`Error::Connect`].
+    /// [`Error::Migrate`], [`Error::Privileges`] or [`Error::Connect`].
     pub async fn open(pool: &PgPool, options: &Options) -> Result<Self, Error> {
-        migrate(pool).await?;
+        prepare(pool).await?;
         let shared = Arc::new(Shared {
             // At most 18 digits, which `upkeep` relies on.
             owner: rand::random_range(0..1 << 59),
@@ -358,9 +358,13 @@ impl Session {
             THEN pg_try_advisory_xact_lock(substr(application_name, 12)::bigint) END";
         with_timeout(self.connection.execute(sqlx::query(sql).bind(self.shared.owner))).await?;
 
-        let sql = "DELETE FROM _mesh.runs WHERE key = ANY (ARRAY(
-            SELECT key FROM _mesh.runs WHERE expires_at < now()
-            ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED))";
+        // Each row of the inbox expires shortly before a run, so the number of runs sets the pace.
+        let sql = "WITH inbox AS (DELETE FROM _mesh.inbox WHERE key = ANY (ARRAY(
+                SELECT key FROM _mesh.inbox WHERE expires_at < now()
+                ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED)))
+            DELETE FROM _mesh.runs WHERE key = ANY (ARRAY(
+                SELECT key FROM _mesh.runs WHERE expires_at < now()
+                ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED))";
         let query = sqlx::query(sql).bind(i64::from(PRUNE_BATCH));
         let deleted = with_timeout(self.connection.execute(query)).await?.rows_affected();
         Ok(if deleted < PRUNE_BATCH.into() { UPKEEP_INTERVAL } else { UPKEEP_INTERVAL / 20 })

@@ -1,7 +1,10 @@
 use std::any::Any;
 use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use mesh_core::port::Clock;
 
 use crate::client::Client;
 
@@ -25,5 +28,15 @@ pub trait Extension: Any + Debug + Send + Sync {
     /// advances its clock or settles. Default: `true`.
     fn is_idle(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { true })
+    }
+
+    /// Makes the component's own timers follow the clock of a test mesh, which calls this before
+    /// [`start`](Self::start). By default, it does nothing.
+    fn use_test_clock(&self, _clock: Arc<dyn Clock>) {}
+
+    /// Returns the time until the component's next timer, at which a test mesh stops while it advances
+    /// its clock. Default: `None`.
+    fn next_timer(&self) -> BoxFuture<'_, Option<Duration>> {
+        Box::pin(async { None })
     }
 }

@@ -41,6 +41,6 @@ pub mod standalone {
 pub mod internal {
     pub use crate::event_ids::EventIds;
     #[cfg(any(feature = "nats", feature = "amqp"))]
-    pub use crate::process::{Connections, connect, connect_without_store};
+    pub use crate::process::{Connections, Store, connect, connect_without_store};
     pub use crate::start::IfUnavailable;
 }

@@ -176,11 +176,12 @@ impl<S: Send + Sync + 'static> Service<S> {
 /// Fails like [`Service::start`].
 pub async fn connect(
     manifest: &ModuleManifest,
+    store: Store,
     if_unavailable: IfUnavailable,
     tasks: &mut JoinSet<()>,
 ) -> Result<Connection, Error> {
     let target = Target::from_env()?;
-    Ok(connect_with(target, manifest, Store::Default, if_unavailable, tasks).await?.module)
+    Ok(connect_with(target, manifest, store, if_unavailable, tasks).await?.module)
 }
 
 /// Like [`connect`], but opens no deduplication store, and always waits for the broker.
@@ -222,8 +223,11 @@ impl Target {
 }
 
 /// Whether a service needs the default deduplication store, or brings its own.
-enum Store {
+#[derive(Debug, Clone, Copy)]
+pub enum Store {
+    /// The SQLite file.
     Default,
+    /// None is opened.
     Own,
 }
 

@@ -415,6 +415,12 @@ impl<S: Send + Sync + 'static> Service<S> {
         self
     }
 
+    /// Returns all extensions, for the test kit.
+    #[doc(hidden)]
+    pub fn extensions(&self) -> impl Iterator<Item = &dyn Extension> {
+        self.options.extensions.iter().map(Arc::as_ref)
+    }
+
     /// Sets how long a shutdown waits for running handlers, whose events are then redelivered.
     /// Up to 24 hours. Default: 8 s, which is within Docker's grace period. It is part of the
     /// manifest, so that a host waits long enough.

@@ -15,6 +15,7 @@ from ._errors import (
     ToolFailure,
 )
 from ._service import Service
+from ._statements import OutboxOptions, Statement
 from ._types import Context, Event, Health, Published, RawJson, Subscription, ToolCall
 
 __all__ = [
@@ -27,12 +28,14 @@ __all__ = [
     "MeshError",
     "NoRespondersError",
     "Options",
+    "OutboxOptions",
     "Published",
     "RawJson",
     "Reject",
     "Retry",
     "RuntimeExitedError",
     "Service",
+    "Statement",
     "Subscription",
     "TimedOutError",
     "TooLargeError",

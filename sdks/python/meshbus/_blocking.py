@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
 
 from ._broker import (
     PROTOCOL,
@@ -27,9 +27,11 @@ from ._broker import (
     publish_params,
     request_params,
     sending,
+    statement_params,
 )
 from ._errors import MeshError, TimedOutError, from_response
 from ._runtime import Handover, Message, cannot_start, exited, find_program, is_other_program, parse_line, request_line
+from ._statements import OutboxOptions, Statement, require_postgres, to_statement
 from ._types import Context, Published
 
 if TYPE_CHECKING:
@@ -119,6 +121,25 @@ class BlockingClient:
             params = request_params(tool, input, timeout, headers) | trace
             return json.loads(self._call("request", params, timeout)["body"])
 
+    def outbox_statement(self, event: str, data: object, **options: Unpack[OutboxOptions]) -> Statement:
+        """Returns SQL that adds an event to a transaction. See `Broker.outbox_statement`."""
+        if broker := self._running_broker():
+            return _wait(broker, lambda: broker.outbox_statement(event, data, **options))
+        with sending("publish", full_name(self._service.name, event), options.get("context"), None) as trace:
+            return self._statement("outbox.publish", statement_params(event, data, options) | trace)
+
+    def cancel_statement(self, event: str, id: str) -> Statement:
+        """Returns SQL that cancels a delayed event. See `Broker.cancel_statement`."""
+        if broker := self._running_broker():
+            return _wait(broker, lambda: broker.cancel_statement(event, id))
+        return self._statement("outbox.cancel", {"event": event, "id": id})
+
+    def _statement(self, method: str, params: Message) -> Statement:
+        require_postgres(self._service._options)
+        # The runtime answers before it has connected to the broker.
+        connection, _ = self._attempt()
+        return to_statement(connection.call(method, params, self._publish_timeout()))
+
     def _running_broker(self) -> Broker | None:
         broker = self._service._broker
         return broker if broker and not broker._runtime.is_inherited else None
@@ -128,27 +149,27 @@ class BlockingClient:
         return DEFAULT_PUBLISH_TIMEOUT if timeout is None else timeout
 
     def _call(self, method: str, params: Message, timeout: float) -> Any:
-        timeout = min(timeout, threading.TIMEOUT_MAX - RESPONSE_MARGIN)
+        timeout = min(timeout, threading.TIMEOUT_MAX)
         connection, initialized = self._attempt()
         # Threads wait outside the lock, so that they share one attempt instead of making theirs in turn.
         try:
             initialized.result(timeout)
         except TimeoutError:
             raise TimedOutError("timed_out", f"cannot connect to the broker within {timeout} s") from None
-        try:
-            return connection.send(method, params).result(timeout + RESPONSE_MARGIN)
-        except TimeoutError:
-            raise TimedOutError("timed_out", f"`mesh runtime` has not responded within {timeout} s") from None
+        return connection.call(method, params, timeout)
 
     def _attempt(self) -> tuple["_Connection", Future[Any]]:
         """Returns this process's runtime, and the result of its attempt to connect. It starts one if necessary."""
         slot = self._slots.setdefault(os.getpid(), _Slot())
         with slot.lock:
             if slot.connection is None or slot.connection.ended:
+                postgres = self._service._options.get("postgres")
                 params = {
                     "protocol": PROTOCOL,
                     "service": self._service._declaration(),
-                    "wait": self._stays_connected,
+                    # The outbox must outlast an unreachable broker.
+                    "wait": self._stays_connected or postgres is not None,
+                    "postgres": postgres,
                     "publishTimeoutMs": millis(self._publish_timeout()),
                 }
                 connection = _Connection(self._service._options)
@@ -230,6 +251,12 @@ class _Connection:
             self._pending[request_id] = response
             self._write(line)
         return response
+
+    def call(self, method: str, params: Message, timeout: float) -> Any:
+        try:
+            return self.send(method, params).result(min(timeout + RESPONSE_MARGIN, threading.TIMEOUT_MAX))
+        except TimeoutError:
+            raise TimedOutError("timed_out", f"`mesh runtime` has not responded within {timeout} s") from None
 
     def end(self, reason: MeshError) -> None:
         # Killing comes first, because it releases a thread that is blocked in a write.

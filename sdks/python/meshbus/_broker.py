@@ -24,6 +24,7 @@ from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack, cast
 from ._errors import MeshError, Reject, Retry, ToolFailure
 from ._payloads import Undecodable, encode
 from ._runtime import Message, Runtime
+from ._statements import OutboxOptions, Statement, inbox_statement, outbox_params, require_postgres, to_statement
 from ._tracing import span
 from ._types import Context, Event, EventHandler, Health, Published, Subscription, ToolCall, ToolHandler
 
@@ -110,6 +111,8 @@ class Options(TypedDict, total=False):
     """How long a cancelled handler may keep running before this process is ended. Default: 10."""
     endpoints: str | None
     """The address at which to serve `/livez`, `/readyz` and `/metrics`, such as `0.0.0.0:9464`."""
+    postgres: str | None
+    """The URL of a PostgreSQL database, without a pooler, for the outbox, the inbox and the deduplication store."""
     env: Mapping[str, str] | None
     """Variables to use instead of this process's, such as `MESH_URL` or `MESH_BIN`."""
 
@@ -240,6 +243,34 @@ class Broker:
             params = publish_params(event, data, id, schema, headers) | trace
             return build(Published, await self._runtime.request("publish", params))
 
+    async def outbox_statement(self, event: str, data: object, **options: Unpack[OutboxOptions]) -> Statement:
+        """Returns SQL that adds one of the manifest's `emits` to a transaction, and selects its ID.
+
+            await connection.execute(*await broker.outbox_statement("order.placed", {"id": 7}, key=7))
+
+        The event is checked as by `publish`. It is published once the transaction has committed, and not before its
+        `delay` or `at`. This needs the option `postgres`, but no broker.
+        """
+        require_postgres(self._options)
+        with sending("publish", full_name(self.module, event), options.get("context"), self) as trace:
+            params = statement_params(event, data, options) | trace
+            return to_statement(await self._runtime.request("outbox.publish", params))
+
+    async def cancel_statement(self, event: str, id: str) -> Statement:
+        """Returns SQL that cancels the delayed event with this name and ID, and selects whether it was still waiting."""
+        require_postgres(self._options)
+        return to_statement(await self._runtime.request("outbox.cancel", {"event": event, "id": id}))
+
+    def inbox_statement(self, event: Event) -> Statement:
+        """Returns SQL that records `event` in the handler's transaction, and selects whether it is the first to do so.
+
+            [is_first] = connection.execute(*broker.inbox_statement(event)).fetchone()
+
+        Run it first, and change nothing if the result is false. It waits for another transaction with the same event.
+        """
+        require_postgres(self._options)
+        return inbox_statement(event)
+
     async def subscribe(self, pattern: str, handler: EventHandler, *, ordered_by: str | None = None) -> None:
         """Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
 
@@ -365,6 +396,7 @@ class Broker:
             "publishTimeoutMs": millis(self._options.get("publish_timeout")),
             "graceMs": millis(self._grace),
             "endpoints": self._options.get("endpoints"),
+            "postgres": self._options.get("postgres"),
         }
         result = await self._runtime.request("initialize", params)
         self.node = result["node"]
@@ -575,6 +607,11 @@ def publish_params(
     event: str, data: object, id: str | None, schema: str | None, headers: Mapping[str, str] | None
 ) -> Message:
     return {"event": event, "body": encode(data), "id": id, "schema": schema, "headers": headers}
+
+
+def statement_params(event: str, data: object, options: OutboxOptions) -> Message:
+    params = publish_params(event, data, options.get("id"), options.get("schema"), options.get("headers"))
+    return params | outbox_params(options)
 
 
 def request_params(tool: str, input: object, timeout: float, headers: Mapping[str, str] | None) -> Message:

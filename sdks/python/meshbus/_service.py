@@ -17,6 +17,7 @@ from ._errors import MeshError
 from ._payloads import decoder, encode
 from ._runtime import Message
 from ._schemas import json_schema
+from ._statements import OutboxOptions, Statement, inbox_statement, require_postgres
 from ._types import Context, Event, Published, Subscription, ToolCall
 
 Handler = TypeVar("Handler", bound=Callable[..., object])
@@ -164,6 +165,21 @@ class Service:
     ) -> Coroutine[Any, Any, Any]:
         """Calls one of `calls`. Await it, or use `blocking`. See `Broker.request`."""
         return self._async_broker().request(tool, input, timeout=timeout, headers=headers, context=context)
+
+    def outbox_statement(
+        self, event: str, data: object, **options: Unpack[OutboxOptions]
+    ) -> Coroutine[Any, Any, Statement]:
+        """Returns SQL that adds an event to a transaction. Await it, or use `blocking`. See `Broker.outbox_statement`."""
+        return self._async_broker().outbox_statement(event, data, **options)
+
+    def cancel_statement(self, event: str, id: str) -> Coroutine[Any, Any, Statement]:
+        """Returns SQL that cancels a delayed event. Await it, or use `blocking`. See `Broker.cancel_statement`."""
+        return self._async_broker().cancel_statement(event, id)
+
+    def inbox_statement(self, event: Event) -> Statement:
+        """Returns SQL that records a handled event in a transaction. See `Broker.inbox_statement`."""
+        require_postgres(self._options)
+        return inbox_statement(event)
 
     def manifest(self) -> str:
         """Returns the text of the manifest file. It raises `MeshError` if a name or a setting is invalid.

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypedDict
 
@@ -56,6 +56,8 @@ class Event:
     headers: dict[str, str]
     """The emitter's own headers, such as `x-tenant`. Their names are in lowercase."""
     context: Context
+    inbox_ticket: str | None = field(default=None, repr=False)
+    """What `inbox_statement` passes to the database."""
 
     @cached_property
     def data(self) -> Any:

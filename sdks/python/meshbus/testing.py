@@ -3,10 +3,12 @@
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Self
 
 from ._broker import build, millis, publish_params, request_params
 from ._service import Service, with_payload
+from ._statements import long_millis
 from ._types import Context, Published, ToolCall
 
 __all__ = ["DeadLetter", "History", "TestMesh"]
@@ -100,10 +102,16 @@ class TestMesh:
     async def settle(self, timeout: float = 30) -> History:
         """Waits until every event has been handled or dead-lettered, and skips the delays between retries.
 
+        It also waits for the outbox, but not for delayed events that are not due.
+
         Raises:
             TimedOutError: Handlers are still busy after `timeout` seconds.
         """
-        history = await self._send("test.settle", timeoutMs=millis(timeout))
+        return await self.advance(0, timeout)
+
+    async def advance(self, duration: float | timedelta, timeout: float = 30) -> History:
+        """Lets `duration` seconds pass, and settles. Each delayed event is published and handled at its own time."""
+        history = await self._send("test.settle", advanceMs=long_millis(duration), timeoutMs=millis(timeout))
         return History(
             {name: [json.loads(body) for body in bodies] for name, bodies in history["published"].items()},
             [

@@ -9,9 +9,10 @@ const { types } = require("node:util");
 
 const { MeshError, Reject, Retry, ToolFailure, Undecodable } = require("./errors.js");
 const { decode, encode } = require("./json.js");
-const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
+const { CONNECT_OPTIONS, checkOptions, millis, OUTBOX_OPTIONS, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
 const { Received, Run } = require("./run.js");
 const { Runtime, Window, withCallerStack } = require("./runtime.js");
+const { inboxStatement, outboxParams, requirePostgres, toStatement } = require("./statements.js");
 const { inSpan } = require("./tracing.js");
 
 /** @import * as api from "../index.js" */
@@ -52,7 +53,7 @@ class Broker {
   /** @type {Map<number, Run>} The running handlers, by the ID of the runtime's request. */
   #runs = new Map();
   // Separate windows keep slow calls from delaying events.
-  #windows = { publish: new Window(), request: new Window() };
+  #windows = { publish: new Window(), request: new Window(), "outbox.publish": new Window() };
   /** @type {Set<Promise<unknown>>} */
   #unconfirmed = new Set();
   /** @type {Promise<void> | undefined} */
@@ -79,9 +80,10 @@ class Broker {
 
   /** @param {object} source The parameters that give the manifest. */
   async initialize(source) {
-    const { wait, concurrency, endpoints, publishTimeoutMs, graceMs } = this.#options;
+    const { wait, concurrency, endpoints, postgres, publishTimeoutMs, graceMs } = this.#options;
     const timeouts = { publishTimeoutMs: millis(publishTimeoutMs), graceMs: millis(graceMs) };
-    const params = { protocol: PROTOCOL, processId: process.pid, wait, concurrency, endpoints, ...source, ...timeouts };
+    const options = { wait, concurrency, endpoints, postgres, ...timeouts };
+    const params = { protocol: PROTOCOL, processId: process.pid, ...options, ...source };
     const result = await this.runtime.request("initialize", params);
     this.node = result.node;
     this.module = result.module;
@@ -99,6 +101,26 @@ class Broker {
     } finally {
       this.#unconfirmed.delete(confirmed);
     }
+  }
+
+  /** @type {api.Broker["outboxStatement"]} */
+  async outboxStatement(event, data, options) {
+    requirePostgres(this.#options);
+    const { id, schema, headers, context, ...rest } = checkOptions(options, OUTBOX_OPTIONS);
+    const params = { event, body: encode(data), id, schema, headers, ...outboxParams(rest) };
+    return toStatement(await this.#send("outbox.publish", this.#fullName(event), () => params, context));
+  }
+
+  /** @type {api.Broker["cancelStatement"]} */
+  async cancelStatement(event, id) {
+    requirePostgres(this.#options);
+    return toStatement(await this.runtime.request("outbox.cancel", { event, id }));
+  }
+
+  /** @type {api.Broker["inboxStatement"]} */
+  inboxStatement(event) {
+    requirePostgres(this.#options);
+    return inboxStatement(event);
   }
 
   /** @type {api.Broker["subscribe"]} */
@@ -208,7 +230,7 @@ class Broker {
   /**
    * Sends a request with the context of the calling handler, unless that is cancelled.
    *
-   * @param {"publish" | "request"} method
+   * @param {"publish" | "request" | "outbox.publish"} method
    * @param {string} name The full name of the event or the tool.
    * @param {(waitedMs: number) => object} params Called once there is room in the window.
    * @param {api.Context | undefined} explicit
@@ -220,7 +242,7 @@ class Broker {
     const ended = run ? undefined : currentRun.getStore();
     if (ended && explicit === undefined) logLateUse(name, ended);
     const message = { name, parent: explicit, inherited: run?.contextFor(this), keepsBaggage: !ended };
-    const response = inSpan(method, message, (context) => {
+    const response = inSpan(method === "request" ? method : "publish", message, (context) => {
       /** @param {AbortSignal} [signal] */
       const send = (signal) =>
         this.#windows[method].send(maxWaitMs, (waitedMs) => {

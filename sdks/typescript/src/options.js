@@ -8,8 +8,9 @@ const { inspect } = require("./json.js");
 /** Node.js fires a longer timer at once. */
 const MAX_TIMER_MS = 2 ** 31 - 1;
 
-const CONNECT_OPTIONS = ["wait", "concurrency", "publishTimeoutMs", "graceMs", "endpoints", "env"];
+const CONNECT_OPTIONS = ["wait", "concurrency", "publishTimeoutMs", "graceMs", "endpoints", "postgres", "env"];
 const PUBLISH_OPTIONS = ["id", "schema", "headers", "context"];
+const OUTBOX_OPTIONS = ["key", "delayMs", "at", ...PUBLISH_OPTIONS];
 const REQUEST_OPTIONS = ["timeoutMs", "headers", "context"];
 
 /**
@@ -51,4 +52,4 @@ function millis(duration) {
   return Math.ceil(Math.min(Math.max(duration, 0), MAX_TIMER_MS));
 }
 
-module.exports = { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS };
+module.exports = { CONNECT_OPTIONS, checkOptions, millis, OUTBOX_OPTIONS, PUBLISH_OPTIONS, REQUEST_OPTIONS };

@@ -10,6 +10,7 @@ const { decode, encode } = require("./json.js");
 const { CONNECT_OPTIONS, checkOptions, millis, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
 const { untilAborted } = require("./run.js");
 const { Runtime } = require("./runtime.js");
+const { longMillis } = require("./statements.js");
 
 /** @import * as api from "../index.js" */
 
@@ -94,6 +95,21 @@ class Service {
   /** @type {api.Broker["request"]} */
   async request(tool, input, options) {
     return await this.broker.request(tool, input, options);
+  }
+
+  /** @type {api.Broker["outboxStatement"]} */
+  async outboxStatement(event, data, options) {
+    return await this.broker.outboxStatement(event, data, options);
+  }
+
+  /** @type {api.Broker["cancelStatement"]} */
+  async cancelStatement(event, id) {
+    return await this.broker.cancelStatement(event, id);
+  }
+
+  /** @type {api.Broker["inboxStatement"]} */
+  inboxStatement(event) {
+    return this.broker.inboxStatement(event);
   }
 
   async manifest() {
@@ -233,9 +249,15 @@ class TestMesh {
   }
 
   /** @type {api.TestMesh["settle"]} */
-  async settle(options) {
+  settle(options) {
+    return this.advance(0, options);
+  }
+
+  /** @type {api.TestMesh["advance"]} */
+  async advance(durationMs, options) {
     const { timeoutMs } = checkOptions(options, ["timeoutMs"]);
     const { published, deadLetters } = await this.#broker.runtime.request("test.settle", {
+      advanceMs: longMillis(durationMs),
       timeoutMs: millis(timeoutMs),
     });
     for (const name in published) published[name] = published[name].map(decode);

@@ -31,6 +31,7 @@ use futures_util::future::join;
 use mesh_core::event::EventId;
 use mesh_core::port::Reason;
 use mesh_core::tool::{ToolFailure, codes};
+use mesh_postgres::internal::Attachment;
 use mesh_sdk::{HandlerError, ReceivedEvent, ToolCall};
 use mesh_service::internal::EventIds;
 use parking_lot::Mutex;
@@ -68,6 +69,7 @@ pub(crate) struct RemoteHandlers {
     /// The sources of event IDs, by the ID of the run.
     event_ids: Mutex<HashMap<u64, Arc<EventIds>>>,
     pub(crate) timeouts: AtomicU64,
+    ended: AtomicU64,
     /// Each overdue call holds a receiver of the first, and each hung run one of the second.
     overdue: watch::Sender<()>,
     hung: watch::Sender<()>,
@@ -82,6 +84,7 @@ impl RemoteHandlers {
             cancel_all: watch::Sender::new(false),
             event_ids: Mutex::default(),
             timeouts: AtomicU64::new(0),
+            ended: AtomicU64::new(0),
             overdue: watch::Sender::new(()),
             hung: watch::Sender::new(()),
         }
@@ -102,9 +105,12 @@ impl RemoteHandlers {
         handler: u64,
         pattern: &str,
         received: ReceivedEvent,
-        event_ids: EventIds,
+        database: Option<&Attachment>,
     ) -> Result<(), HandlerError> {
         let id = self.peer.next_id();
+        let event_ids = EventIds::new(pattern, &received);
+        let inbox_ticket = database.and_then(|database| database.inbox_ticket(pattern, &received));
+        let had_outage = database.map(Attachment::watch_for_outage);
         let event = &received.event;
         let params = Event {
             handler,
@@ -122,6 +128,7 @@ impl RemoteHandlers {
             replayed: received.replayed,
             interrupted: received.interrupted,
             sender_verified: received.sender_verified,
+            inbox_ticket,
         };
         let limit = self.event_timeout;
         self.event_ids.lock().insert(id, Arc::new(event_ids));
@@ -130,6 +137,13 @@ impl RemoteHandlers {
         let result = self.run(run, &params).await;
         self.event_ids.lock().remove(&id);
 
+        if let (Ok(EventResult { outcome, message, .. }), Some(had_outage)) = (&result, had_outage)
+            && outcome == "failed"
+            && had_outage.await
+        {
+            let message = format!("PostgreSQL is unavailable: {message}");
+            return Err(HandlerError::store_unavailable(message));
+        }
         match result {
             Ok(result) => to_handler_result(result),
             Err(Stopped::TimedOut) => {
@@ -217,6 +231,11 @@ impl RemoteHandlers {
         self.cancel_all.receiver_count()
     }
 
+    /// Returns the number of runs that have ended.
+    pub(crate) fn ended(&self) -> u64 {
+        self.ended.load(Ordering::Relaxed)
+    }
+
     /// Cancels the running handlers, waits until they have stopped, and starts no others.
     pub(crate) async fn cancel_all(&self) {
         self.cancel_all.send_replace(true);
@@ -224,6 +243,16 @@ impl RemoteHandlers {
     }
 
     async fn run<T: RunResult>(
+        &self,
+        run: Run<'_>,
+        params: &(impl Serialize + Sync),
+    ) -> Result<T, Stopped> {
+        let result = self.request_run(run, params).await;
+        self.ended.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    async fn request_run<T: RunResult>(
         &self,
         run: Run<'_>,
         params: &(impl Serialize + Sync),

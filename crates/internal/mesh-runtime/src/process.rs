@@ -42,8 +42,8 @@ async fn serve() -> io::Result<()> {
     let (peer, writer) = Peer::new(stdio::output()?);
     let session = Session::new(
         peer,
-        Box::new(|manifest, if_unavailable, tasks| {
-            Box::pin(mesh_service::internal::connect(manifest, if_unavailable, tasks))
+        Box::new(|manifest, store, if_unavailable, tasks| {
+            Box::pin(mesh_service::internal::connect(manifest, store, if_unavailable, tasks))
         }),
     );
     let input = BufReader::with_capacity(1 << 16, stdio::input()?);

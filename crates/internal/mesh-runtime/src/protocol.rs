@@ -10,6 +10,7 @@ use mesh_core::event::{EventId, ExtraHeaders, TraceContext};
 use mesh_sdk::HandlerContext;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 use crate::declaration::{Declaration, Schema};
 use crate::error::{Error, Failure};
@@ -28,6 +29,12 @@ pub(crate) trait WithBody: DeserializeOwned {
 impl WithBody for Publish {
     fn attach(self, body: String) -> Self {
         Self { body: Some(body), ..self }
+    }
+}
+
+impl WithBody for Outbox {
+    fn attach(self, body: String) -> Self {
+        Self { publish: self.publish.attach(body), ..self }
     }
 }
 
@@ -66,6 +73,7 @@ pub(crate) struct Initialize {
     pub(crate) publish_timeout_ms: Option<u32>,
     pub(crate) grace_ms: Option<u32>,
     pub(crate) endpoints: Option<String>,
+    pub(crate) postgres: Option<String>,
     pub(crate) in_memory: Option<bool>,
 }
 
@@ -84,6 +92,24 @@ pub(crate) struct Publish {
     pub(crate) headers: Option<Headers>,
     pub(crate) context: Option<Context>,
     pub(crate) span: Option<Span>,
+}
+
+/// The parameters of `outbox.publish`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Outbox {
+    #[serde(flatten)]
+    pub(crate) publish: Publish,
+    pub(crate) key: String,
+    pub(crate) at_ms: Option<u64>,
+    pub(crate) delay_ms: Option<u64>,
+}
+
+/// The parameters of `outbox.cancel`.
+#[derive(Deserialize)]
+pub(crate) struct Cancel {
+    pub(crate) event: String,
+    pub(crate) id: String,
 }
 
 #[derive(Deserialize)]
@@ -118,7 +144,14 @@ pub(crate) struct Handle {
     pub(crate) tool: String,
 }
 
-/// The parameters of `close` and `test.settle`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Settle {
+    pub(crate) advance_ms: Option<u64>,
+    pub(crate) timeout_ms: Option<u32>,
+}
+
+/// The parameters of `close`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Timeout {
@@ -212,6 +245,7 @@ pub(crate) struct Event<'a> {
     pub(crate) replayed: bool,
     pub(crate) interrupted: bool,
     pub(crate) sender_verified: bool,
+    pub(crate) inbox_ticket: Option<String>,
 }
 
 /// The result of a handler.
@@ -259,4 +293,9 @@ impl RunResult for CallResult {
     fn is_unaffected_success(&self) -> bool {
         self.failure.is_none() && self.unaffected == Some(true)
     }
+}
+
+pub(crate) fn parse_body(body: Option<String>) -> Result<Box<RawValue>, Error> {
+    let body = body.ok_or_else(|| Error::invalid_params("missing field `body`"))?;
+    RawValue::from_string(body).map_err(|error| Error::invalid(format!("invalid body: {error}")))
 }

@@ -1,24 +1,20 @@
 //! The methods that the module calls.
 
-use std::fmt::{self, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use std::{env, fs};
 
 use futures_util::future::BoxFuture;
-use mesh_core::event::{BAGGAGE, EventId, EventPattern, ExtraHeaders};
+use mesh_core::event::EventPattern;
 use mesh_core::identity::Principal;
 use mesh_core::name::{EventName, ToolName};
 use mesh_core::port::{self, Connection, ErrorKind};
 use mesh_core::tool::ToolRef;
 use mesh_manifest::ModuleManifest;
-use mesh_sdk::{
-    Broker, HandlerContext, Handlers, Health, OutgoingEvent, SubscribeOptions, SubscriptionState,
-    ToolRequest,
-};
-use mesh_service::Endpoints;
-use mesh_service::internal::{EventIds, IfUnavailable};
+use mesh_postgres::internal::Attachment;
+use mesh_sdk::{Broker, Handlers, Health, SubscriptionState, ToolRequest};
+use mesh_service::internal::{IfUnavailable, Store};
+use mesh_service::{Endpoints, Extension as _};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use tokio::io::AsyncBufRead;
@@ -26,11 +22,13 @@ use tokio::sync::{Mutex, Semaphore, SetOnce};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::declared::{Declared, ManifestSource};
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
-use crate::ordering_key;
+use crate::outgoing::Outgoing;
 use crate::peer::{Peer, Request};
-use crate::protocol::{self, PLAIN_VERSION, VERSION};
+use crate::postgres::{self, Database};
+use crate::protocol::{self, PLAIN_VERSION, VERSION, parse_body};
 use crate::test_mesh::TestMesh;
 
 /// The number of unanswered requests at which the runtime stops reading.
@@ -39,12 +37,15 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const DEFAULT_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after the last handler has stopped, for acknowledgements to reach the broker.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a shutdown waits for the outbox. The next process publishes what is left.
+const OUTBOX_TIMEOUT: Duration = Duration::from_secs(1);
 /// Disables the SDK's handler timeout, which would release an event while its handler is running.
 const NEVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Opens a connection, and adds any tasks that must run as long as it is open.
 pub(crate) type Connect = dyn for<'a> Fn(
         &'a ModuleManifest,
+        Store,
         IfUnavailable,
         &'a mut JoinSet<()>,
     ) -> BoxFuture<'a, Result<Connection, mesh_service::Error>>
@@ -58,34 +59,21 @@ pub(crate) struct Session {
     publish_timeout: OnceLock<Duration>,
     /// The server of the probes, which outlives a failed `initialize`. Each one holds this lock.
     endpoints: Mutex<JoinSet<()>>,
+    /// Set before the module connects, because the outbox needs no broker.
+    database: SetOnce<Arc<Database>>,
     module: Arc<SetOnce<Module>>,
 }
 
 /// The state after `initialize`.
 struct Module {
     broker: Broker,
-    manifest: ModuleManifest,
-    manifest_source: ManifestSource,
+    declared: Arc<Declared>,
+    database: Option<Arc<Database>>,
     if_unavailable: IfUnavailable,
     handlers: Arc<RemoteHandlers>,
     test_mesh: Option<TestMesh>,
     is_closed: AtomicBool,
     _tasks: JoinSet<()>,
-}
-
-/// Where the manifest comes from, and so where the user changes it.
-enum ManifestSource {
-    File(String),
-    Service,
-}
-
-impl Display for ManifestSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::File(path) => f.write_str(path),
-            Self::Service => f.write_str("the `Service`"),
-        }
-    }
 }
 
 impl Session {
@@ -95,6 +83,7 @@ impl Session {
             connect,
             publish_timeout: OnceLock::new(),
             endpoints: Mutex::default(),
+            database: SetOnce::new(),
             module: Arc::default(),
         })
     }
@@ -126,6 +115,12 @@ impl Session {
                 let protocol::Manifest { service, schemas } = request.params()?;
                 Ok(json!({ "text": service.into_file(schemas.unwrap_or_default())? }))
             }
+            ("outbox.publish", _) => {
+                let database = self.database().await?;
+                let handlers = self.module.get().map(|module| &*module.handlers);
+                database.outbox(request.params_with_body()?, handlers)
+            }
+            ("outbox.cancel", _) => self.database().await?.cancel(request.params()?),
             (_, Some(module)) => module.execute(request).await,
             (_, None) => Box::pin(self.execute_while_connecting(request)).await,
         }
@@ -136,8 +131,7 @@ impl Session {
         match request.method.as_str() {
             "health" => Ok(health(None)),
             "publish" => {
-                let limit = self.publish_timeout.get().copied().unwrap_or(port::DEFAULT_TIMEOUT);
-                let (module, remaining) = self.wait_for_module(limit).await?;
+                let (module, remaining) = self.wait_for_module(self.publish_timeout()).await?;
                 let published =
                     timeout(remaining, module.publish(request.params_with_body()?)).await;
                 published.map_err(|_| Error::new(ErrorKind::TimedOut, "the publish timed out"))?
@@ -150,6 +144,24 @@ impl Session {
                 module.request(params).await
             }
             _ => Err(Error::invalid("send `initialize` first, and wait for its result")),
+        }
+    }
+
+    fn publish_timeout(&self) -> Duration {
+        self.publish_timeout.get().copied().unwrap_or(port::DEFAULT_TIMEOUT)
+    }
+
+    /// Returns the database once it is ready.
+    async fn database(&self) -> Result<&Database, Error> {
+        let limit = self.publish_timeout();
+        tokio::select! {
+            biased;
+            database = self.database.wait() => Ok(database),
+            _ = self.module.wait() => Err(Error::invalid(postgres::REQUIRED)),
+            () = sleep(limit) => {
+                let message = format!("timed out after {limit:?}, while connecting to PostgreSQL");
+                Err(Error::new(ErrorKind::TimedOut, message))
+            }
         }
     }
 
@@ -186,7 +198,7 @@ impl Session {
             "protocol": protocol,
             "node": node,
             "module": module,
-            "shutdownTimeoutMs": started.manifest.delivery.shutdown_timeout.as_millis(),
+            "shutdownTimeoutMs": started.declared.manifest.delivery.shutdown_timeout.as_millis(),
         });
         drop(self.module.set(started));
         Ok(result)
@@ -200,11 +212,14 @@ impl Session {
         *self.peer.process_id.lock() = params.process_id;
         let publish_timeout = params.publish_timeout_ms.map_or(port::DEFAULT_TIMEOUT, millis);
         self.publish_timeout.get_or_init(|| publish_timeout);
-        let (manifest, manifest_source) = match (params.manifest, params.service) {
-            (Some(path), None) => read_manifest(path)?,
-            (None, Some(service)) => (service.into_manifest()?.0, ManifestSource::Service),
+        let declared = Arc::new(match (params.manifest, params.service) {
+            (Some(path), None) => Declared::read(path)?,
+            (None, Some(service)) => {
+                Declared { manifest: service.into_manifest()?.0, source: ManifestSource::Service }
+            }
             _ => return Err(Error::invalid_params("expected either `manifest` or `service`")),
-        };
+        });
+        let manifest = &declared.manifest;
 
         let grace = params.grace_ms.map_or(DEFAULT_GRACE, millis);
         let peer = Arc::clone(&self.peer);
@@ -221,34 +236,45 @@ impl Session {
             endpoints.spawn(server.serve_with_liveness(is_live, is_ready));
         }
 
+        if let Some(url) = params.postgres.filter(|_| !self.database.initialized()) {
+            drop(self.database.set(Arc::new(Database::open(&url, Arc::clone(&declared)).await?)));
+        }
+        let database = self.database.get().cloned();
+
         let mut tasks = JoinSet::new();
         let if_unavailable = match params.wait {
             Some(false) => IfUnavailable::Fail,
             Some(true) | None => IfUnavailable::Wait,
         };
         let test_mesh = match params.in_memory {
-            Some(true) => Some(TestMesh::start(&manifest, &mut tasks).await?),
+            Some(true) => Some(TestMesh::start(manifest, database.clone(), &mut tasks).await?),
             Some(false) | None => None,
         };
+        let store = if database.is_some() { Store::Own } else { Store::Default };
         let connection = match &test_mesh {
             Some(mesh) => mesh.connect(&manifest.name)?,
-            None => (self.connect)(&manifest, if_unavailable, &mut tasks).await?,
+            None => (self.connect)(manifest, store, if_unavailable, &mut tasks).await?,
         };
         let mut builder = Broker::builder(connection)
-            .manifest(&manifest)
+            .manifest(manifest)
             .handler_timeout(NEVER)
             .publish_timeout(publish_timeout)
             .concurrency(params.concurrency.unwrap_or(Broker::DEFAULT_CONCURRENCY));
         if test_mesh.is_some() {
             builder = builder.reveal_tool_errors();
         }
+        if let Some(database) = &database {
+            let store = Arc::clone(&database.attachment.store);
+            builder = builder.dedup_store(store);
+        }
         let broker = builder.build().map_err(Error::invalid)?;
+        tasks.extend(database.as_ref().map(|database| database.attachment.relay(&broker)));
 
         Ok(Module {
             broker,
             handlers,
-            manifest,
-            manifest_source,
+            declared,
+            database,
             if_unavailable,
             test_mesh,
             is_closed: AtomicBool::new(false),
@@ -275,11 +301,7 @@ impl Module {
     }
 
     async fn publish(&self, params: protocol::Publish) -> Result<Value, Error> {
-        let ModuleManifest { name: module, emits, .. } = &self.manifest;
-        let Some(name) = module.find_own(&params.event, emits) else {
-            return Err(self.undeclared(&params.event, "emits", emits.iter()));
-        };
-        self.publish_on(&self.broker, name, params).await
+        self.publish_on(&self.broker, self.declared.own_event(&params.event)?, params).await
     }
 
     async fn publish_on(
@@ -288,30 +310,17 @@ impl Module {
         name: &EventName,
         params: protocol::Publish,
     ) -> Result<Value, Error> {
-        let body = parse_body(params.body)?;
-        let context = params.context.unwrap_or_default();
-        let event_ids = context.run.and_then(|run| self.handlers.event_ids(run));
-        let cause_name = event_ids.as_deref().map(EventIds::cause_name);
-        let context = HandlerContext { cause_name, ..context.in_span(params.span.as_ref())? };
-        let headers = params.headers.unwrap_or_default().try_into()?;
+        let event =
+            Outgoing::new(params, &self.declared.manifest.name, name, Some(&self.handlers))?;
+        event.publish(broker, name).await
+    }
 
-        let mut event = OutgoingEvent::new(name.clone());
-        if let Some(id) = params.id {
-            event = event.id(EventId::new(id).map_err(Error::invalid)?);
-        } else if let Some(ids) = event_ids {
-            let key = id_key(&body, &headers, &context);
-            event = event.id(ids.for_key(&format!("{}.{name}", self.manifest.name), &key));
-        }
-        event = event.context(context).extra_headers(headers);
-        if let Some(schema) = params.schema {
-            event = event.schema(schema);
-        }
-        let published = broker.publish(event, &body).await?;
-        Ok(json!({ "id": published.id.as_str(), "sequence": published.sequence }))
+    fn attachment(&self) -> Option<&Attachment> {
+        self.database.as_deref().map(|database| &database.attachment)
     }
 
     async fn request(&self, params: protocol::Request) -> Result<Value, Error> {
-        let (request, input) = tool_request(self.called_tool(&params.tool)?, params)?;
+        let (request, input) = tool_request(self.declared.called_tool(&params.tool)?, params)?;
         let output: Box<RawValue> = self.broker.request(request, &input).await?;
         Ok(json!({ "body": output.get() }))
     }
@@ -320,18 +329,23 @@ impl Module {
         let mut subscriptions = Vec::new();
         for protocol::Subscription { handler, pattern, ordered_by, schema } in params.subscriptions
         {
-            let options = self.subscribe_options(&pattern, ordered_by, schema.as_deref())?;
+            let options =
+                self.declared.subscribe_options(&pattern, ordered_by, schema.as_deref())?;
             subscriptions.push((handler, Arc::<str>::from(pattern), options));
         }
         let subscribe = || {
             let mut all = Handlers::new();
             for (handler, pattern, options) in subscriptions.iter().cloned() {
                 let handlers = Arc::clone(&self.handlers);
+                let database = self.database.clone();
                 all = all.on(options, move |event| {
                     let handlers = Arc::clone(&handlers);
                     let pattern = Arc::clone(&pattern);
-                    let ids = EventIds::new(&pattern, &event);
-                    async move { handlers.event(handler, &pattern, event, ids).await }
+                    let database = database.clone();
+                    async move {
+                        let database = database.as_deref().map(|database| &database.attachment);
+                        handlers.event(handler, &pattern, event, database).await
+                    }
                 });
             }
             self.broker.subscribe_all(all)
@@ -341,7 +355,7 @@ impl Module {
     }
 
     async fn handle(&self, params: protocol::Handle) -> Result<Value, Error> {
-        self.serve(&self.broker, &self.own_tool(&params.tool)?, params.handler).await
+        self.serve(&self.broker, &self.declared.own_tool(&params.tool)?, params.handler).await
     }
 
     async fn serve(&self, broker: &Broker, tool: &ToolName, handler: u64) -> Result<Value, Error> {
@@ -359,20 +373,28 @@ impl Module {
     }
 
     fn is_healthy(&self) -> bool {
-        self.broker.health().is_healthy() && self.handlers.overdue_calls() == 0
+        self.broker.health().is_healthy()
+            && self.handlers.overdue_calls() == 0
+            && self.attachment().is_none_or(Attachment::is_healthy)
     }
 
     /// Returns whether the module is healthy, and has registered the handlers that its manifest
     /// promises.
     fn is_ready(&self) -> bool {
         let Health { tools, subscriptions, .. } = self.broker.health();
-        let serves_tools = self.manifest.tools.iter().all(|tool| tools.contains_key(&tool.name));
-        let handles_events = self.manifest.consumes.is_empty() || !subscriptions.is_empty();
+        let serves_tools =
+            self.declared.manifest.tools.iter().all(|tool| tools.contains_key(&tool.name));
+        let handles_events =
+            self.declared.manifest.consumes.is_empty() || !subscriptions.is_empty();
         self.is_healthy() && serves_tools && handles_events
     }
 
     async fn close(&self, params: protocol::Timeout) -> Value {
-        let timeout = params.timeout_ms.map_or(self.manifest.delivery.shutdown_timeout, millis);
+        let timeout =
+            params.timeout_ms.map_or(self.declared.manifest.delivery.shutdown_timeout, millis);
+        if let Some(attachment) = self.attachment() {
+            drop(tokio::time::timeout(OUTBOX_TIMEOUT, attachment.flush()).await);
+        }
         // The SDK releases the events of running handlers at its own deadline. By then, they have
         // stopped or the module has failed.
         let close = self.broker.close(timeout + self.handlers.grace + FLUSH_TIMEOUT);
@@ -393,58 +415,6 @@ impl Module {
         self.is_closed.store(true, Ordering::Relaxed);
         json!({})
     }
-
-    fn called_tool(&self, name: &str) -> Result<&ToolRef, Error> {
-        let calls = &self.manifest.calls;
-        let tool = calls.iter().find(|tool| tool.to_string() == name);
-        tool.ok_or_else(|| self.undeclared(name, "calls", calls.iter()))
-    }
-
-    fn own_tool(&self, name: &str) -> Result<ToolName, Error> {
-        let tools = Vec::from_iter(self.manifest.tools.iter().map(|tool| tool.name.clone()));
-        let tool = self.manifest.name.find_own(name, &tools).cloned();
-        tool.ok_or_else(|| self.undeclared(name, "tools", tools.iter()))
-    }
-
-    /// Refuses what the manifest lacks, even on a broker without permissions, so that the manifest
-    /// is always complete.
-    fn undeclared(&self, name: &str, key: &str, declared: impl Iterator<Item: Display>) -> Error {
-        let source = &self.manifest_source;
-        let declared: Vec<_> = declared.map(|name| name.to_string()).collect();
-        let message = format!(
-            "{name:?} is not declared; add it to `{key}` in {source}, which has {declared:?}"
-        );
-        Error::new(ErrorKind::Denied, message)
-    }
-
-    fn subscribe_options(
-        &self,
-        pattern: &str,
-        ordered_by: Option<String>,
-        schema: Option<&str>,
-    ) -> Result<SubscribeOptions, Error> {
-        let invalid = |error: &dyn Display| {
-            let expected = "expected `<module>.<event>`, such as shop.order.*";
-            Error::invalid(format!("invalid event pattern {pattern:?}: {error}; {expected}"))
-        };
-        EventPattern::new(pattern).map_err(|error| invalid(&error))?;
-        let options = SubscribeOptions::try_from(pattern).map_err(|error| invalid(&error))?;
-        let Some(pointer) = ordered_by else { return Ok(options) };
-        let pointer = pointer.parse().map_err(Error::invalid)?;
-        if !self.manifest.delivery.ordered {
-            let remedy =
-                format!("set `ordered = true` under `[delivery]` in {}", self.manifest_source);
-            return Err(Error::invalid(format!("cannot order {pattern} by key: {remedy}")));
-        }
-        let schema = schema.and_then(|schema| serde_json::from_str(schema).ok());
-        if schema.is_some_and(|schema| !ordering_key::may_exist(&pointer, &schema)) {
-            return Err(Error::invalid(format!(
-                "cannot order {pattern} by {pointer}: the type of its payload has no such field; \
-                 correct the key, or add the field to the type"
-            )));
-        }
-        Ok(options.ordered_by_pointer(pointer))
-    }
 }
 
 /// The methods of a test, which acts as the rest of the mesh.
@@ -457,7 +427,7 @@ impl Module {
         let names = params.event.split_once('.');
         let names = names.and_then(|(module, name)| module.parse().ok().zip(name.parse().ok()));
         // An event that nothing handles would let a test with a misspelt name pass.
-        let consumes = &self.manifest.consumes;
+        let consumes = &self.declared.manifest.consumes;
         let Some((module, name)) =
             names.filter(|(module, name)| consumes.iter().any(|it| it.matches(module, name)))
         else {
@@ -469,23 +439,26 @@ impl Module {
     }
 
     async fn request_as_person(&self, params: protocol::Request) -> Result<Value, Error> {
-        let tool =
-            ToolRef { module: self.manifest.name.clone(), tool: self.own_tool(&params.tool)? };
+        let tool = ToolRef {
+            module: self.declared.manifest.name.clone(),
+            tool: self.declared.own_tool(&params.tool)?,
+        };
         let (request, input) = tool_request(&tool, params)?;
         let output: Box<RawValue> = self.test_mesh()?.caller()?.request(request, &input).await?;
         Ok(json!({ "body": output.get() }))
     }
 
     async fn fake_tool(&self, params: protocol::Handle) -> Result<Value, Error> {
-        let ToolRef { module, tool } = self.called_tool(&params.tool)?;
+        let ToolRef { module, tool } = self.declared.called_tool(&params.tool)?;
         self.serve(&self.test_mesh()?.stand_in(module)?, tool, params.handler).await
     }
 
-    async fn settle(&self, params: protocol::Timeout) -> Result<Value, Error> {
+    async fn settle(&self, params: protocol::Settle) -> Result<Value, Error> {
         let mesh = self.test_mesh()?;
         let timeout = params.timeout_ms.map_or(DEFAULT_SETTLE_TIMEOUT, millis);
-        mesh.settle(&self.handlers, timeout).await?;
-        mesh.history(&self.manifest).await
+        let duration = Duration::from_millis(params.advance_ms.unwrap_or(0));
+        mesh.advance(&self.handlers, duration, timeout).await?;
+        mesh.history(&self.declared.manifest).await
     }
 }
 
@@ -495,7 +468,7 @@ fn health(module: Option<&Module>) -> Value {
     let flag = |field: fn(&Health) -> bool| health.as_ref().is_some_and(field);
     let count = |field: fn(&Health) -> usize| health.as_ref().map_or(0, field);
     json!({
-        "healthy": module.is_some_and(|module| match module.manifest_source {
+        "healthy": module.is_some_and(|module| match module.declared.source {
             ManifestSource::File(_) => module.is_healthy(),
             // A service has all the handlers that it declares, and may still be registering them.
             ManifestSource::Service => module.is_ready(),
@@ -518,24 +491,6 @@ fn health(module: Option<&Module>) -> Value {
     })
 }
 
-fn read_manifest(path: String) -> Result<(ModuleManifest, ManifestSource), Error> {
-    // A host provides the manifest as it was applied. The module's own copy may be missing on this
-    // node, or belong to another release.
-    let path = env::var("MESH_MANIFEST").unwrap_or(path);
-    let text = fs::read_to_string(&path)
-        .map_err(|error| Error::invalid(format!("cannot read the manifest {path}: {error}")))?;
-    Ok((ModuleManifest::parse(&path, &text).map_err(Error::invalid)?, ManifestSource::File(path)))
-}
-
-/// Returns the text from which an event's ID is derived (protocol §3). The body is not parsed,
-/// because that would make some different numbers equal. Headers and baggage count, because they
-/// may be all that tells one tenant's event from another's.
-fn id_key(body: &RawValue, headers: &ExtraHeaders, context: &HandlerContext) -> String {
-    let baggage = context.trace.baggage.as_deref().map(|baggage| (BAGGAGE, baggage));
-    let headers = headers.iter().chain(baggage);
-    headers.fold(body.get().to_owned(), |key, (name, value)| key + "\0" + name + ":" + value)
-}
-
 fn tool_request(
     tool: &ToolRef,
     params: protocol::Request,
@@ -551,11 +506,6 @@ fn tool_request(
 
 fn millis(count: u32) -> Duration {
     Duration::from_millis(count.into())
-}
-
-fn parse_body(body: Option<String>) -> Result<Box<RawValue>, Error> {
-    let body = body.ok_or_else(|| Error::invalid_params("missing field `body`"))?;
-    RawValue::from_string(body).map_err(|error| Error::invalid(format!("invalid body: {error}")))
 }
 
 /// Maps each name to the reason why it receives nothing, or to `null`.

@@ -20,6 +20,7 @@ use mesh_core::subject::Subject;
 use mesh_core::topology::{ConsumerRef, MeshSubject, StreamName};
 use mesh_manifest::{Mesh, ModuleManifest};
 use mesh_sdk::{Broker, RequestOnly};
+use mesh_service::Extension as _;
 use mesh_simulation::clock::{ManualClock, run_ready_tasks};
 use mesh_transport_mem::{InMemoryDurableBroker, InMemoryMesh, SystemClock};
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
+use crate::postgres::Database;
 
 /// The step in which the clock follows real time.
 const TICK: Duration = Duration::from_millis(10);
@@ -42,15 +44,22 @@ pub(crate) struct TestMesh {
     instance: Instance,
     /// The other modules, for which the test publishes events and serves tools.
     stand_ins: Mutex<BTreeMap<ModuleName, Broker>>,
+    database: Option<Arc<Database>>,
+    /// The events so far, by sequence number. The stream drops them as the clock advances.
+    events: Mutex<BTreeMap<u64, Message>>,
 }
 
 impl TestMesh {
     /// Starts a broker with the module's consumer, and adds the clock's task to `tasks`.
     pub(crate) async fn start(
         manifest: &ModuleManifest,
+        database: Option<Arc<Database>>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, Error> {
         let clock = ManualClock::starting_at(SystemClock::new().now());
+        if let Some(database) = &database {
+            database.attachment.use_test_clock(Arc::new(clock.clone()));
+        }
         let ticking = clock.clone();
         tasks.spawn(async move {
             loop {
@@ -68,7 +77,14 @@ impl TestMesh {
         let mesh = Mesh::on_one_node(&instance.node, [manifest]).map_err(Error::invalid)?;
         let broker = InMemoryDurableBroker::new(Arc::new(clock.clone()));
         let mesh = InMemoryMesh::start_on(broker, mesh).await?;
-        Ok(Self { clock, mesh, instance, stand_ins: Mutex::default() })
+        Ok(Self {
+            clock,
+            mesh,
+            instance,
+            stand_ins: Mutex::default(),
+            database,
+            events: Mutex::default(),
+        })
     }
 
     /// Connects as `module`. The session enforces the manifest, so the broker need not.
@@ -95,21 +111,53 @@ impl TestMesh {
         Broker::builder(connection).build_scoped().map_err(Error::invalid)
     }
 
-    /// Waits until every event has been handled or dead-lettered, and no handler is running.
-    pub(crate) async fn settle(
+    /// Lets `duration` pass, and settles at each delayed event on the way and at the end.
+    pub(crate) async fn advance(
         &self,
         handlers: &RemoteHandlers,
+        duration: Duration,
         timeout: Duration,
     ) -> Result<(), Error> {
+        let end = self.clock.monotonic().saturating_add(duration);
+        loop {
+            self.settle(handlers, timeout).await?;
+            let next = self.events.lock().last_key_value().map_or(1, |(sequence, _)| sequence + 1);
+            let events = self.read(StreamName::Events, next).await?;
+            self.events.lock().extend(events);
+
+            let remaining = end.saturating_sub(self.clock.monotonic());
+            if remaining.is_zero() {
+                return Ok(());
+            }
+            let next_event = match &self.database {
+                Some(database) => database.attachment.next_timer().await,
+                None => None,
+            };
+            self.clock.skip(next_event.map_or(remaining, |next| next.min(remaining)));
+        }
+    }
+
+    /// Waits until the outbox is empty, every event has been handled or dead-lettered, and no handler is
+    /// running.
+    async fn settle(&self, handlers: &RemoteHandlers, timeout: Duration) -> Result<(), Error> {
         let consumer = self.mesh.mesh().consumer_name(&self.instance);
         let consumer = ConsumerRef::new(StreamName::Events, consumer);
         let deadline = Instant::now() + timeout;
         loop {
+            // A handler that ends from here on may have added to the outbox.
+            let ended = handlers.ended();
+            let is_outbox_idle = match &self.database {
+                Some(database) => database.attachment.is_idle().await,
+                None => true,
+            };
             run_ready_tasks().await;
             // A module that consumes no events has no consumer.
             let backlog = self.mesh.queue(&consumer).await?.map_or(0, |queue| queue.messages);
             let running = handlers.running();
-            if backlog == 0 && running == 0 {
+            let is_store_idle = self.database.iter().all(|it| it.attachment.is_store_idle());
+            let is_quiet =
+                running == 0 && handlers.ended() == ended && is_outbox_idle && is_store_idle;
+            if backlog == 0 && is_quiet {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -119,7 +167,7 @@ impl TestMesh {
                 );
                 return Err(Error::new(ErrorKind::TimedOut, message));
             }
-            if running > 0 || !self.clock.jump() {
+            if !is_quiet || !self.clock.jump() {
                 sleep(POLL_INTERVAL).await;
             }
         }
@@ -131,7 +179,8 @@ impl TestMesh {
         let names = manifest.emits.iter().map(|event| format!("{}.{event}", manifest.name));
         let mut published: BTreeMap<_, _> = names.map(|name| (name, Vec::new())).collect();
         let mut first_by_id = HashMap::<_, Fingerprint>::new();
-        for message in self.read(StreamName::Events).await? {
+        let events = self.events.lock().clone();
+        for message in events.into_values() {
             let event = Event::decode(message.headers().iter(), message.payload().clone());
             let event = event.map_err(Error::invalid)?;
             let name = event_name(message.subject());
@@ -146,7 +195,7 @@ impl TestMesh {
         }
 
         let mut dead_letters = Vec::new();
-        for message in self.read(StreamName::EventsDead).await? {
+        for (_, message) in self.read(StreamName::EventsDead, 1).await? {
             let letter = DeadLetter::parse(&message).map_err(Error::invalid)?;
             dead_letters.push(json!({
                 "name": letter.subject.as_ref().map(event_name),
@@ -158,15 +207,14 @@ impl TestMesh {
         Ok(json!({ "published": published, "deadLetters": dead_letters }))
     }
 
-    async fn read(&self, stream: StreamName) -> Result<Vec<Message>, Error> {
+    async fn read(&self, stream: StreamName, mut from: u64) -> Result<Vec<(u64, Message)>, Error> {
         let administration = self.mesh.controller().require_log()?;
         let mut messages = Vec::new();
-        let mut from = 1;
         while let Some(stored) =
             administration.read(stream, Position::Next { from, filter: None }).await?
         {
             from = stored.sequence + 1;
-            messages.push(stored.message);
+            messages.push((stored.sequence, stored.message));
         }
         Ok(messages)
     }

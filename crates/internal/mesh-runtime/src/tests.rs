@@ -56,7 +56,7 @@ impl Client {
         let (peer, writer) = Peer::new(runtime_output);
         let session = Session::new(
             peer,
-            Box::new(move |_, _, _| Box::pin(std::future::ready(Ok(stock.clone())))),
+            Box::new(move |_, _, _, _| Box::pin(std::future::ready(Ok(stock.clone())))),
         );
         tokio::spawn(session.serve(BufReader::new(runtime_input)));
         tokio::spawn(writer);

@@ -141,6 +141,12 @@ impl ManualClock {
         true
     }
 
+    /// Jumps ahead by `duration` without running any task. Unlike [`advance`](Self::advance), it wakes a
+    /// periodic task only once, so it takes no longer for a year than for a second.
+    pub fn skip(&self, duration: Duration) {
+        self.move_to(self.monotonic().saturating_add(duration));
+    }
+
     fn move_to(&self, time: Duration) {
         let mut state = self.0.lock();
         state.now = state.now.max(time);

@@ -1,10 +1,13 @@
 //! Runs typed services, and publishes and calls on behalf of the test.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use mesh_core::identity::{Instance, Principal};
 use mesh_core::name::ModuleName;
 use mesh_core::permissions::Permissions;
-use mesh_core::port::Connection;
+use mesh_core::port::{Clock as _, Connection};
 use mesh_cutover::Phase;
 use mesh_manifest::{DiagnosticKind, Diagnostics, Mesh, ModuleManifest};
 use mesh_policy::compose::{ComposeOptions, Composition};
@@ -14,7 +17,7 @@ use mesh_transport_mem::InMemoryMesh;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::history::split_event_name;
+use super::history::{History, split_event_name};
 use super::{SetupError, TestMesh, fail, or_fail};
 use crate::fixtures::node;
 
@@ -78,6 +81,9 @@ impl TestMesh {
     pub async fn start(&self, service: Service) -> Result<Client, SetupError> {
         let instance = self.vacant_instance(&service.manifest()?.name);
         let connection = self.connect(instance.clone().into())?;
+        for extension in service.extensions() {
+            extension.use_test_clock(Arc::new(self.clock().clone()));
+        }
         let service = service.configure(self.instrument(instance.clone()));
         let handle = self.run_until(service.start_on(connection)).await?;
         let client = handle.client().clone();
@@ -92,6 +98,27 @@ impl TestMesh {
             .map(|node| Instance { node: node.clone(), module: module.clone() })
             .find(|instance| !self.services.lock().contains_key(instance))
             .unwrap_or_else(|| fail(&format!("{module} already runs on all of its nodes")))
+    }
+
+    /// Lets `duration` pass, and [settles](Self::settle). Each delayed event of an outbox is published
+    /// and handled at its own time, also if it was added on the way.
+    ///
+    /// # Panics
+    /// Panics like `settle`.
+    pub async fn advance(&self, duration: Duration) -> History {
+        let end = self.clock().monotonic().saturating_add(duration);
+        loop {
+            let history = self.settle().await;
+            let remaining = end.saturating_sub(self.clock().monotonic());
+            if remaining.is_zero() {
+                return history;
+            }
+            let clients =
+                Vec::from_iter(self.services.lock().values().map(|it| it.client().clone()));
+            let timers = clients.iter().flat_map(Client::extensions).map(Extension::next_timer);
+            self.clock()
+                .skip(join_all(timers).await.into_iter().flatten().fold(remaining, Ord::min));
+        }
     }
 
     /// Returns a service with an extension that has work in progress, such as an outbox.
