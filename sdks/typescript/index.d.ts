@@ -41,6 +41,17 @@ export class Service {
   on(pattern: string, handler: Handler<unknown, ReceivedEvent>, options?: SubscribeOptions): this;
 
   /**
+   * Like {@link on}, but the handler takes arrays. If one of several events fails, each runs again in a batch of
+   * its own, without using an attempt. A publish must name its event with `{ context: event.context }`.
+   *
+   * ```ts
+   * archive.onBatch("shop.order.placed", Order, (orders) => save(orders), { size: 500 });
+   * ```
+   */
+  onBatch<T>(pattern: string, schema: Schema<T>, handler: Handler<T[], ReceivedEvent[]>, options?: BatchOptions): this;
+  onBatch(pattern: string, handler: Handler<unknown[], ReceivedEvent[]>, options?: BatchOptions): this;
+
+  /**
    * Registers a tool, as {@link Broker.handle} does. Input that does not match the schema fails the
    * call with `MESH.BAD_REQUEST`.
    */
@@ -60,7 +71,7 @@ export class Service {
   cancelStatement(event: string, id: string): Promise<Statement>;
 
   /** Returns SQL that records a handled event in a transaction. See {@link Broker.inboxStatement}. */
-  inboxStatement(event: ReceivedEvent): Statement;
+  inboxStatement(event: ReceivedEvent | readonly ReceivedEvent[]): Statement;
 
   /**
    * Returns the text of the manifest file. It has the JSON Schema of each tool and emitted event
@@ -108,6 +119,8 @@ export interface ServiceOptions extends ConnectOptions {
     ordered?: boolean;
     /** Whether every process of the service uses the same durable store, which makes an ordered key faster. */
     shared_store?: boolean;
+    /** How many event handlers each process may start, such as `10/s`, `600/min` or `100/h`. */
+    rate?: string;
     handler_timeout?: string;
     /** How long {@link Service.close} waits for running handlers. A host honours it. Default: `8s`. */
     shutdown_timeout?: string;
@@ -284,12 +297,13 @@ export interface Broker {
   /**
    * Returns SQL that records `event` in the handler's transaction, and selects whether it is the `first` to
    * do so. Run it first, and change nothing if it is not. It waits for another transaction with the same event.
+   * Given the events of a batch, it selects one row for each, in their order.
    *
    * ```ts
    * const { rows } = await client.query(broker.inboxStatement(event));
    * ```
    */
-  inboxStatement(event: ReceivedEvent): Statement;
+  inboxStatement(event: ReceivedEvent | readonly ReceivedEvent[]): Statement;
 
   /**
    * Handles the events that match a pattern, such as `shop.order.placed`, `shop.order.*` or `shop.>`.
@@ -406,6 +420,14 @@ export interface SubscribeOptions {
    * `ordered = true` under `[delivery]`.
    */
   orderedBy?: string;
+}
+
+/** With `orderedBy`, a batch has at most one event of each key. */
+export interface BatchOptions extends SubscribeOptions {
+  /** The number of events at which a batch starts, at most 10,000. Default: 100. */
+  size?: number;
+  /** How long its first event waits for others, at most 60 s. Default: 100 ms. */
+  waitMs?: number;
 }
 
 export interface Subscription extends SubscribeOptions {

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use mesh_core::event::{DeliverySettings, RetryPolicy};
+use mesh_core::event::{DeliverySettings, Rate, RetryPolicy};
 
+use super::DiagnosticKind;
 use super::field::Field;
 
 const MIN_DELAY: Duration = Duration::from_millis(1);
@@ -22,6 +23,7 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
             "shutdown_timeout",
             "ordered",
             "shared_store",
+            "rate",
         ],
     );
     let mut settings = DeliverySettings::default();
@@ -40,6 +42,9 @@ pub(super) fn read_delivery(table: &Field<'_>) -> DeliverySettings {
         table.get("max_in_flight").integer(1..=DeliverySettings::MAX_IN_FLIGHT.into());
     settings.ordered = table.get("ordered").bool().unwrap_or(settings.ordered);
     settings.shared_store = table.get("shared_store").bool().unwrap_or(settings.shared_store);
+    settings.rate = table
+        .get("rate")
+        .convert(|text| Rate::parse(text).ok_or_else(|| DiagnosticKind::Rate(text.to_owned())));
     settings.handler_timeout = table
         .get("handler_timeout")
         .duration(MIN_HANDLER_TIMEOUT..=MAX_HANDLER_TIMEOUT)

@@ -81,6 +81,7 @@ BEGIN
     INSERT INTO _mesh.inbox VALUES (event_key, now() + retention_s * interval '1 s', _fingerprint)
     ON CONFLICT DO NOTHING;
     IF FOUND THEN
+        ignored := set_config('mesh.inbox_at', extract(epoch FROM statement_timestamp())::text, true);
         RETURN true;
     END IF;
     -- Once the store has the success of the other event, this one becomes a conflict.
@@ -89,3 +90,16 @@ BEGIN
     END IF;
     RETURN false;
 END $$;
+
+-- Outside a transaction, the record would commit before the handler's work, and a retry would skip that
+-- work. No function can see this, but the commit can: it is then still part of the same statement.
+CREATE FUNCTION _mesh.require_transaction() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    IF current_setting('mesh.inbox_at', true) = extract(epoch FROM statement_timestamp())::text THEN
+        RAISE 'the inbox statement must run in the transaction that has the handler''s other statements'
+        USING HINT = 'Begin a transaction first, and use the same connection for all of them.';
+    END IF;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER require_transaction AFTER INSERT ON _mesh.inbox
+DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION _mesh.require_transaction();

@@ -42,7 +42,7 @@ pub use event::{HandlerError, ReceivedEvent};
 pub use health::Health;
 /// Re-export of `mesh-core`, which defines the types used in this crate's API.
 pub use mesh_core as core;
-pub use mesh_core::event::RetryPolicy;
+pub use mesh_core::event::{Rate, RetryPolicy};
 /// Re-export of `mesh-manifest`, which parses manifests and mesh files.
 pub use mesh_manifest as manifest;
 /// Durable local state in SQLite. Requires the `store` feature.
@@ -63,6 +63,8 @@ pub use publish::{OutgoingEvent, Published};
 pub use request::ToolRequest;
 pub use scope::{Events, Full, Has, RequestOnly, Scope, Tools};
 pub use serve::ToolCall;
+#[doc(hidden)]
+pub use subscribe_options::{BatchLimits, InvalidBatch};
 pub use subscribe_options::{Handlers, SubscribeOptions};
 pub use worker::{ShutdownReport, SubscriptionState};
 #[cfg(any(feature = "nats", feature = "amqp"))]

@@ -115,15 +115,17 @@ impl<S: Has<Events>> Broker<S> {
         if let Some(handler) = handlers.iter().find(|it| !is_covered(&it.pattern, &consumes)) {
             return Err(SubscribeError::NotConsumed { pattern: handler.name.clone() });
         }
-        self.active_consumer().await?.register(handlers)?;
+        let batch_size = handlers.iter().map(|it| it.batch_size()).max().unwrap_or(1);
+        self.active_consumer(batch_size).await?.register(handlers)?;
         self.0.signal_if_ready();
         Ok(())
     }
 
     /// Returns the consumer, once it is being read.
-    async fn active_consumer(&self) -> Result<&Consumer, SubscribeError> {
+    async fn active_consumer(&self, batch_size: usize) -> Result<&Consumer, SubscribeError> {
         let start = async {
-            let consumer = self.0.consumer.get_or_try_init(|| self.start_consumer()).await?;
+            let consumer =
+                self.0.consumer.get_or_try_init(|| self.start_consumer(batch_size)).await?;
             consumer.ensure_active().await?;
             Ok(consumer)
         };
@@ -135,11 +137,12 @@ impl<S: Has<Events>> Broker<S> {
         .await?
     }
 
-    async fn start_consumer(&self) -> Result<Consumer, SubscribeError> {
+    async fn start_consumer(&self, batch_size: usize) -> Result<Consumer, SubscribeError> {
         let Inner { connection, settings, dedup_store, observer, .. } = &*self.0;
         let events = self.scope::<Events>().clone();
         let (consumer, worker) =
-            Consumer::start(events, connection, settings, dedup_store, observer).await?;
+            Consumer::start(events, connection, settings, dedup_store, observer, batch_size)
+                .await?;
         self.0.add_worker(worker, Operation::Subscribe)?;
         Ok(consumer)
     }

@@ -1,8 +1,10 @@
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use mesh_core::event::DeliverySettings;
 use mesh_core::port::Reason;
 use mesh_core::subject::{Filter, Subject, SubjectError};
 
@@ -10,8 +12,37 @@ use crate::error::SubscribeError;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::pointer::JsonPointer;
 
-pub(crate) type Callback =
-    Box<dyn Fn(ReceivedEvent) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+pub(crate) type Function<T> =
+    Box<dyn Fn(T) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync>;
+
+pub(crate) enum Callback {
+    Event(Function<ReceivedEvent>),
+    Batch(Function<Vec<ReceivedEvent>>, BatchLimits),
+}
+
+/// When a batch starts. `mesh-service` and `mesh runtime` offer batches to their users.
+#[derive(Debug, Clone, Copy)]
+pub struct BatchLimits {
+    pub(crate) size: usize,
+    pub(crate) wait: Duration,
+}
+
+/// The size or the wait of a batch is out of range.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("a batch needs a size from 1 to 10,000, and a wait of at most 60 s")]
+pub struct InvalidBatch;
+
+impl BatchLimits {
+    /// Starts a batch when it has `size` events, or its first one has waited for `wait`.
+    ///
+    /// # Errors
+    /// [`InvalidBatch`].
+    pub fn new(size: usize, wait: Duration) -> Result<Self, InvalidBatch> {
+        let sizes = 1..=DeliverySettings::MAX_IN_FLIGHT.into();
+        let is_valid = sizes.contains(&size) && wait <= Duration::from_mins(1);
+        is_valid.then_some(Self { size, wait }).ok_or(InvalidBatch)
+    }
+}
 
 /// Computes the ordering key of an event, or the reason why it has none.
 pub(crate) type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> Result<String, Reason> + Send + Sync>;
@@ -137,8 +168,26 @@ impl Handlers {
         F: Fn(ReceivedEvent) -> W + Send + Sync + 'static,
         W: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let callback: Callback = Box::new(move |event| handler(event).boxed());
+        let callback = Callback::Event(Box::new(move |event| handler(event).boxed()));
         self.0.push(pattern.try_into().map(|options| (options, callback)).map_err(Into::into));
+        self
+    }
+
+    /// Adds a handler that takes batches. Its task has no context, so it must pass on that of an event.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_batch<F, W>(
+        mut self,
+        options: SubscribeOptions,
+        limits: BatchLimits,
+        handler: F,
+    ) -> Self
+    where
+        F: Fn(Vec<ReceivedEvent>) -> W + Send + Sync + 'static,
+        W: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let callback = Callback::Batch(Box::new(move |events| handler(events).boxed()), limits);
+        self.0.push(Ok((options, callback)));
         self
     }
 }

@@ -25,14 +25,21 @@ pub struct Request {
 #[derive(Debug, Clone)]
 pub(crate) enum Message {
     Event(Box<ReceivedEvent>),
+    Batch(Arc<[ReceivedEvent]>),
     Call(Box<ToolCall>),
 }
 
 impl Request {
-    /// Returns the event with its ID, emitter and attempt number, or `None` for a tool call.
+    /// Returns the event with its ID, emitter and attempt number, or `None` for a batch or a tool call.
     #[must_use]
     pub fn event(&self) -> Option<&ReceivedEvent> {
         if let Message::Event(event) = &self.message { Some(event) } else { None }
+    }
+
+    /// Returns the events of a [batch handler](crate::Service::on_batch), or `None` for any other.
+    #[must_use]
+    pub fn batch(&self) -> Option<&[ReceivedEvent]> {
+        if let Message::Batch(events) = &self.message { Some(events) } else { None }
     }
 
     /// Returns the tool call with its caller and remaining time, or `None` for an event.
@@ -48,6 +55,8 @@ pub(crate) struct Run {
     pub(crate) request: Request,
     /// `None` for a tool call, which is never retried.
     ids: Option<EventIds>,
+    /// Whether the current span is that of a batch, which is not in the event's trace.
+    is_in_batch: bool,
     has_ended: AtomicBool,
     late_use: Once,
 }
@@ -69,11 +78,28 @@ enum Identity<'a> {
 
 impl Run {
     pub(crate) fn new(client: Client, request: Request) -> Arc<Self> {
+        Self::start(client, request, false)
+    }
+
+    /// Starts the run of one event of this run's batch.
+    pub(crate) fn of_member(&self, event: &ReceivedEvent) -> Arc<Self> {
+        let message = Message::Event(Box::new(event.clone()));
+        Self::start(self.client.clone(), Request { name: self.request.name, message }, true)
+    }
+
+    fn start(client: Client, request: Request, is_in_batch: bool) -> Arc<Self> {
         let ids = match &request.message {
             Message::Event(cause) => Some(EventIds::new(request.name, cause)),
-            Message::Call(_) => None,
+            Message::Batch(_) | Message::Call(_) => None,
         };
-        Arc::new(Self { client, request, ids, has_ended: false.into(), late_use: Once::new() })
+        Arc::new(Self {
+            client,
+            request,
+            ids,
+            is_in_batch,
+            has_ended: false.into(),
+            late_use: Once::new(),
+        })
     }
 
     /// Returns the cause and the trace, which a [`Context`] keeps when it moves to another task. A task
@@ -93,6 +119,7 @@ impl Run {
         Some(match &self.request.message {
             Message::Event(event) => event.context.clone(),
             Message::Call(call) => call.context.clone(),
+            Message::Batch(_) => HandlerContext::default(),
         })
     }
 
@@ -101,7 +128,11 @@ impl Run {
         E: Event + Serialize,
     {
         let Some(context) = self.handler_context() else { return self.client.publish(event).await };
-        let outgoing = self.client.outgoing::<E>()?.context(context);
+        let mut outgoing = self.client.outgoing::<E>()?;
+        if self.is_in_batch && context.trace.traceparent.is_some() {
+            outgoing = outgoing.trace_context(context.trace.clone());
+        }
+        let outgoing = outgoing.context(context);
         // A retry of the handler derives the same ID, so consumers skip the event as a duplicate.
         let outgoing = match (&self.ids, identity) {
             (Some(ids), Identity::Payload) => outgoing.id(ids.for_payload(E::NAME, event)?),

@@ -38,6 +38,12 @@ pub enum Error {
     /// A name or a setting is invalid, or an event or a tool has two handlers.
     #[error("the service is invalid: {}", describe(.0))]
     Invalid(Diagnostics),
+    /// The size or the wait of a [batch handler](crate::Service::on_batch) is out of range.
+    #[error("{name}: {}", mesh_sdk::InvalidBatch)]
+    Batch {
+        /// The name of the handler's event.
+        name: &'static str,
+    },
     /// The service emits an event or serves a tool under another module's name.
     #[error("{module} cannot emit or serve {name}: the name must start with `{module}.`")]
     ForeignName {

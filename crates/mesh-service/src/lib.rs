@@ -2,6 +2,7 @@
 // The test kit enables no transport, and so uses only part of the start-up code.
 #![cfg_attr(not(any(feature = "nats", feature = "amqp")), allow(dead_code))]
 
+mod batch;
 mod client;
 mod context;
 #[cfg(feature = "http")]
@@ -16,6 +17,7 @@ mod process;
 mod service;
 mod start;
 
+pub use batch::{Batch, BatchHandler};
 pub use client::Client;
 pub use context::{Context, Request};
 #[cfg(feature = "http")]
@@ -24,7 +26,7 @@ pub use error::{Error, Failure, Result};
 pub use extension::Extension;
 /// Re-export of `mesh-sdk`, the untyped client beneath a service.
 pub use mesh_sdk as sdk;
-pub use mesh_sdk::RetryPolicy;
+pub use mesh_sdk::{Rate, RetryPolicy};
 pub use message::{Event, Tool};
 #[cfg(any(feature = "nats", feature = "amqp"))]
 pub use process::{init_logging, shutdown_signal};

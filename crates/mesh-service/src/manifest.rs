@@ -118,6 +118,7 @@ fn delivery_section(delivery: DeliverySettings) -> Section {
     if let Some(limit) = delivery.max_in_flight {
         section.push(("max_in_flight", i64::try_from(limit).unwrap_or(i64::MAX).into()));
     }
+    section.extend(delivery.rate.map(|rate| ("rate", rate.to_string().into())));
     if delivery.ordered {
         section.push(("ordered", true.into()));
     }

@@ -11,7 +11,7 @@ use mesh_core::json::JsonText;
 use mesh_core::store::DedupStore;
 use mesh_manifest::ModuleManifest;
 use mesh_sdk::provision::{ProvideError, Provider, Provisioner};
-use mesh_sdk::{Broker, BrokerBuilder, ReceivedEvent, RetryPolicy};
+use mesh_sdk::{Broker, BrokerBuilder, Rate, ReceivedEvent, RetryPolicy};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -58,8 +58,9 @@ where
     }
 }
 
-type Callback<S> = Arc<dyn Fn(Context<S>) -> BoxFuture<'static, Result<Response>> + Send + Sync>;
-type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> String + Send + Sync>;
+pub(crate) type Callback<S> =
+    Arc<dyn Fn(Context<S>) -> BoxFuture<'static, Result<Response>> + Send + Sync>;
+pub(crate) type KeyFn = Arc<dyn Fn(&ReceivedEvent) -> String + Send + Sync>;
 type ServeProvider =
     Box<dyn FnOnce(Broker) -> BoxFuture<'static, Result<(), ProvideError>> + Send + Sync>;
 
@@ -71,7 +72,11 @@ pub(crate) struct Entry<S> {
 }
 
 pub(crate) enum Kind {
-    Event { ordering_key: Option<KeyFn> },
+    /// `batch` is the unchecked size and wait of a batch handler.
+    Event {
+        ordering_key: Option<KeyFn>,
+        batch: Option<(usize, Duration)>,
+    },
     Tool,
 }
 
@@ -143,7 +148,7 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// ```
     pub fn on<E: Event + DeserializeOwned>(mut self, handler: impl Handler<S, E, ()>) -> Self {
         self.declared.consumes.push(E::NAME);
-        self.add(E::NAME, Kind::Event { ordering_key: None }, handler, |()| Ok(None))
+        self.add(E::NAME, Kind::Event { ordering_key: None, batch: None }, handler, |()| Ok(None))
     }
 
     /// Like [`on`](Self::on), but handles events with the same key one at a time, in order. All
@@ -159,13 +164,14 @@ impl<S: Send + Sync + 'static> Service<S> {
         handler: impl Handler<S, E, ()>,
         key: impl Fn(&E) -> K + Send + Sync + 'static,
     ) -> Self {
-        // An undecodable event needs no particular key, because it never reaches the handler.
-        let key: KeyFn = Arc::new(move |event| {
-            event.decode().map(|payload| key(&payload).to_string()).unwrap_or_default()
-        });
         self.declared.delivery.ordered = true;
         self.declared.consumes.push(E::NAME);
-        self.add(E::NAME, Kind::Event { ordering_key: Some(key) }, handler, |()| Ok(None))
+        self.add(
+            E::NAME,
+            Kind::Event { ordering_key: Some(ordering_key(key)), batch: None },
+            handler,
+            |()| Ok(None),
+        )
     }
 
     /// Serves the tool `T`. Input that is not a `T` fails with `MESH.BAD_REQUEST`.
@@ -310,6 +316,18 @@ impl<S: Send + Sync + 'static> Service<S> {
     /// ```
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.declared.delivery.handler_timeout = timeout;
+        self
+    }
+
+    /// Limits how many event handlers each process starts, to at least 12 an hour. The starts are evenly
+    /// spaced, and the backlog waits in the broker.
+    ///
+    /// ```
+    /// # use mesh_service::{Rate, Service};
+    /// let mail: Service = Service::new("mail").rate(Rate::per_second(10));
+    /// ```
+    pub fn rate(mut self, rate: Rate) -> Self {
+        self.declared.delivery.rate = Some(rate);
         self
     }
 
@@ -539,10 +557,20 @@ impl<S: Send + Sync + 'static> Service<S> {
     }
 }
 
+pub(crate) fn ordering_key<E: DeserializeOwned, K: ToString>(
+    key: impl Fn(&E) -> K + Send + Sync + 'static,
+) -> KeyFn {
+    // An undecodable event needs no particular key, because it never reaches the handler.
+    Arc::new(move |event| {
+        event.decode().map(|payload| key(&payload).to_string()).unwrap_or_default()
+    })
+}
+
 fn decode<I: DeserializeOwned>(request: &Request) -> Result<I, Failure> {
     match &request.message {
         Message::Event(event) => event.decode().map_err(|error| Failure::reject(error.to_string())),
         Message::Call(call) => Ok(call.decode()?),
+        Message::Batch(_) => Err(Failure::reject("the handler takes no batches")),
     }
 }
 

@@ -9,7 +9,9 @@ use mesh_core::port::{Connection, ErrorKind};
 use mesh_core::subject::Filter;
 use mesh_core::text::{Printable, error_chain};
 use mesh_core::time::Backoff;
-use mesh_sdk::{Broker, HandleError, Handlers, ShutdownReport, SubscribeError, SubscribeOptions};
+use mesh_sdk::{
+    BatchLimits, Broker, HandleError, Handlers, ShutdownReport, SubscribeError, SubscribeOptions,
+};
 use tokio::task::JoinSet;
 use tower::{ServiceExt as _, service_fn};
 
@@ -193,23 +195,32 @@ impl Service {
         Ok(client.broker().handle(self.declared.local_name(name)?, handler).await?)
     }
 
-    async fn subscribe(&self, client: &Client) -> Result<(), SubscribeError> {
+    async fn subscribe(&self, client: &Client) -> Result<(), Error> {
         let mut handlers = Handlers::new();
         for entry in &self.handlers {
-            let Kind::Event { ordering_key } = &entry.kind else { continue };
+            let Kind::Event { ordering_key, batch } = &entry.kind else { continue };
             let name = entry.name;
-            let mut options = SubscribeOptions::new(Filter::new(name)?);
+            let mut options =
+                SubscribeOptions::new(Filter::new(name).map_err(SubscribeError::from)?);
             if let Some(key) = ordering_key.clone() {
                 options = options.ordered_by(move |event| key(event));
             }
             let route = self.route(entry, client);
-            handlers = handlers.on(options, move |event| {
-                let message = Message::Event(Box::new(event));
+            let handle = move |message| {
                 let result = route.clone().oneshot(Request { name, message });
                 async move { result.await.map(drop).map_err(|error| to_handler_error(&error)) }
-            });
+            };
+            handlers = match *batch {
+                None => handlers.on(options, move |event| handle(Message::Event(Box::new(event)))),
+                Some((size, wait)) => {
+                    let limits = BatchLimits::new(size, wait).map_err(|_| Error::Batch { name })?;
+                    handlers.on_batch(options, limits, move |events| {
+                        handle(Message::Batch(events.into()))
+                    })
+                }
+            };
         }
-        client.broker().subscribe_all(handlers).await
+        Ok(client.broker().subscribe_all(handlers).await?)
     }
 
     /// Returns a handler inside its middleware.

@@ -12,7 +12,9 @@ use mesh_core::provision::ProvisionKey;
 use mesh_core::tool::ToolFailure;
 use mesh_sdk::RequestError;
 use mesh_sdk::provision::{GrantContext, Provider, Provisioner};
-use mesh_service::{Context, Error, Event, Failure, Request, Result, RetryPolicy, Service, Tool};
+use mesh_service::{
+    Batch, Context, Error, Event, Failure, Request, Result, RetryPolicy, Service, Tool,
+};
 use mesh_testkit::mesh::TestMesh;
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -334,4 +336,34 @@ fn anyhow_reports_the_cause_of_invalid_data_once() {
         assert_eq!(report.matches("the value as JSON").count(), 1, "{report}");
         assert_eq!(report.matches("key must be a string").count(), 1, "{report}");
     }
+}
+
+#[tokio::test]
+async fn publish_from_a_batch_has_the_same_id_as_when_its_event_runs_alone() {
+    async fn reserve(orders: Batch<Placed, Log>) -> Result {
+        for (context, order) in orders.events() {
+            orders.state().lock().push(order.id);
+            context.publish(&Reserved::default()).await?;
+        }
+        if orders.len() > 1 { Err("too many".into()) } else { Ok(()) }
+    }
+    let stock = |size, log| {
+        let stock =
+            Service::new("stock").emits::<Reserved>().rate(mesh_service::Rate::per_second(1));
+        stock
+            .on_ordered_batch(reserve, |order| order.id, size, Duration::from_secs(1))
+            .with_state(log)
+    };
+    let log = Log::default();
+    let mesh = TestMesh::run([stock(10, Arc::clone(&log))]).await.unwrap();
+    for id in [1, 2] {
+        mesh.publish(&Placed { id }).await.unwrap();
+    }
+    let history = mesh.settle().await;
+    assert_eq!((log.lock().len(), history.published::<Reserved>().len()), (4, 2));
+    let last = history.events("stock.reserved").pop().unwrap().entries().last().unwrap().at;
+    assert_eq!(last.as_secs(), 3, "the wait, and two intervals of the rate");
+
+    let error = TestMesh::run([stock(0, log)]).await.unwrap_err();
+    assert!(error.to_string().contains("size from 1 to 10,000"), "{error}");
 }

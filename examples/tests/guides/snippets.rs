@@ -68,6 +68,7 @@ fn embedding() {
 #[test]
 fn postgres() {
     assert_snippets("postgres.md", &["tests/guides/postgres.rs"]);
+    assert_snippets("delayed-events.md", &["../tests/tests/postgres/delayed.rs"]);
 }
 
 #[test]

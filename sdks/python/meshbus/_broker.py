@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from contextvars import ContextVar, copy_context
@@ -26,7 +26,17 @@ from ._payloads import Undecodable, encode
 from ._runtime import Message, Runtime
 from ._statements import OutboxOptions, Statement, inbox_statement, outbox_params, require_postgres, to_statement
 from ._tracing import span
-from ._types import Context, Event, EventHandler, Health, Published, Subscription, ToolCall, ToolHandler
+from ._types import (
+    BatchSubscription,
+    Context,
+    Event,
+    EventHandler,
+    Health,
+    Published,
+    Subscription,
+    ToolCall,
+    ToolHandler,
+)
 
 PROTOCOL = 4
 DEFAULT_GRACE = 10
@@ -40,8 +50,13 @@ _LATE_USE = (
     "%s is sent by a task that has outlived the handler for %s, so it has neither a cause nor baggage; "
     "pass `context=event.context`, or `context={}` for none"
 )
+_UNNAMED = (
+    "a batch has several events, so %s must name the one that has caused it; "
+    "pass `context=event.context`, or `context={}` for none"
+)
 
 T = TypeVar("T")
+_Received = Event | list[Event] | ToolCall
 logger = logging.getLogger("meshbus")
 # Threads start on demand, and the runtime limits the number of handlers.
 _threads = ThreadPoolExecutor(max_workers=sys.maxsize, thread_name_prefix="mesh")
@@ -70,6 +85,7 @@ class _Run:
     is_affected: bool = False
     """Whether the handler may have noticed a cancellation, and so have returned before its work was done."""
     has_logged_late_use: bool = False
+    is_batch: bool = False
 
     def cancel(self) -> None:
         if self.task and self.task.cancel():
@@ -88,6 +104,8 @@ def sending(
     if run is None:
         return span(operation, name, context, {})
     if run.task:
+        if run.is_batch and operation == "publish" and context is None:
+            raise MeshError("invalid", _UNNAMED % name)
         # The ID of the run means nothing to another broker's runtime.
         inherited = run.context if run.broker is broker else cast(Context, {**run.context, "run": None})
         return span(operation, name, context, inherited)
@@ -257,16 +275,17 @@ class Broker:
             return to_statement(await self._runtime.request("outbox.publish", params))
 
     async def cancel_statement(self, event: str, id: str) -> Statement:
-        """Returns SQL that cancels the delayed event with this name and ID, and selects whether it was still waiting."""
+        """Returns SQL that cancels the delayed event with this name and ID, and selects whether that was in time."""
         require_postgres(self._options)
         return to_statement(await self._runtime.request("outbox.cancel", {"event": event, "id": id}))
 
-    def inbox_statement(self, event: Event) -> Statement:
+    def inbox_statement(self, event: Event | Sequence[Event]) -> Statement:
         """Returns SQL that records `event` in the handler's transaction, and selects whether it is the first to do so.
 
             [is_first] = connection.execute(*broker.inbox_statement(event)).fetchone()
 
         Run it first, and change nothing if the result is false. It waits for another transaction with the same event.
+        Given the events of a batch, it selects one row for each, in their order.
         """
         require_postgres(self._options)
         return inbox_statement(event)
@@ -403,11 +422,14 @@ class Broker:
         self.module = result["module"]
         self._shutdown_timeout = result["shutdownTimeoutMs"] / 1000
 
-    async def _subscribe(self, subscriptions: Iterable[Subscription], schemas: Mapping[str, str]) -> None:
+    async def _subscribe(
+        self, subscriptions: Iterable[Subscription | BatchSubscription], schemas: Mapping[str, str]
+    ) -> None:
         """`schemas` has the JSON Schemas of payloads by pattern, against which the runtime checks `ordered_by`."""
         entries = [
             {"pattern": it.pattern, "orderedBy": it.ordered_by, "handler": self._register(it.handler, it.pattern)}
             | {"schema": schemas.get(it.pattern)}
+            | ({"batch": {"size": it.size, "waitMs": millis(it.wait)}} if isinstance(it, BatchSubscription) else {})
             for it in subscriptions
         ]
         await self._runtime.request("subscribe", {"subscriptions": entries})
@@ -463,7 +485,9 @@ class Broker:
         params = message["params"]
         match message["method"]:
             case "event":
-                self._start_handler(message, build(Event, params | {"json": params["body"]}), _event_result)
+                self._start_handler(message, _to_event(params), _event_result)
+            case "batch":
+                self._start_handler(message, [_to_event(it) for it in params["events"]], _event_result)
             case "call":
                 timeout = params["timeoutMs"] and params["timeoutMs"] / 1000
                 call = ToolCall(params["body"], params["caller"], timeout, params["headers"], params["context"])
@@ -474,17 +498,18 @@ class Broker:
                 exit_process(params["message"])
 
     def _start_handler(
-        self, request: Message, received: Event | ToolCall, to_result: Callable[[object, BaseException | None], Message]
+        self, request: Message, received: _Received, to_result: Callable[[object, BaseException | None], Message]
     ) -> None:
         handler, name = self._handlers[request["params"]["handler"]]
-        run = self._runs[request["id"]] = _Run(self, received.context, name)
+        context: Context = {} if isinstance(received, list) else received.context
+        run = self._runs[request["id"]] = _Run(self, context, name, is_batch=isinstance(received, list))
 
         async def execute() -> object:
             _current_run.set(run)
             if isinstance(received, Event):
                 running = span("process", f"{received.module}.{received.name}", received.context, {}, received.id)
             else:
-                running = span("handle", name, received.context, {})
+                running = span("process" if run.is_batch else "handle", name, context, {})
             with running:
                 return await _call(handler, received, run)
 
@@ -586,9 +611,16 @@ def _call_result(output: object, error: BaseException | None) -> Message:
     return {"failure": {"code": code, "message": _describe(error)}}
 
 
-def _describe_message(received: Event | ToolCall, tool: str) -> str:
+def _to_event(params: Message) -> Event:
+    params["json"] = params["body"]
+    return build(Event, params)
+
+
+def _describe_message(received: _Received, name: str) -> str:
     if isinstance(received, ToolCall):
-        return f"a call of {tool}"
+        return f"a call of {name}"
+    if isinstance(received, list):
+        return f"a batch of {len(received)} events of {name}" if received[1:] else _describe_message(received[0], name)
     return f"the event {received.module}.{received.name} with ID {received.id!r}, attempt {received.attempt}"
 
 

@@ -7,9 +7,9 @@ import itertools
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack
+from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack, get_args, get_origin
 
 from ._blocking import RECONNECT_DELAY, BlockingClient, render_manifest
 from ._broker import Broker, Options, check_handler, check_options, exit_process, logger, start_runtime, until_signal
@@ -18,7 +18,7 @@ from ._payloads import decoder, encode
 from ._runtime import Message
 from ._schemas import json_schema
 from ._statements import OutboxOptions, Statement, inbox_statement, require_postgres
-from ._types import Context, Event, Published, Subscription, ToolCall
+from ._types import BatchSubscription, Context, Event, Published, Subscription, ToolCall
 
 Handler = TypeVar("Handler", bound=Callable[..., object])
 Step = Callable[[], Awaitable[None]]
@@ -84,7 +84,7 @@ class Service:
         self._declared = {"name": name, "version": version, "sdk": "mesh-python", "emits": emits, "calls": calls}
         self._delivery = dict(delivery or {})
         self._options = options
-        self._subscriptions: list[Subscription] = []
+        self._subscriptions: list[Subscription | BatchSubscription] = []
         # The JSON Schemas of the ordered handlers' payloads, by pattern.
         self._schemas: dict[str, str] = {}
         self._tools: list[_Tool] = []
@@ -103,10 +103,31 @@ class Service:
             self._check_stopped()
             self._subscriptions.append(Subscription(pattern, with_payload(handler, Event), ordered_by))
             if ordered_by is not None:
-                # A type that has no schema proves nothing.
-                with suppress(Exception):
-                    schema = json_schema(_payload_type(handler, Event), "validation", is_exhaustive=True)
-                    self._schemas[pattern] = encode(schema)
+                self._note_schema(pattern, _payload_type(handler, Event))
+            return handler
+
+        _check_name(pattern)
+        return register
+
+    def on_batch(
+        self, pattern: str, *, size: int = 100, wait: float = 0.1, ordered_by: str | None = None
+    ) -> Callable[[Handler], Handler]:
+        """Like `on`, but the handler takes a list of data, a list of `Event`, or both in that order.
+
+            @archive.on_batch("shop.order.placed", size=500)
+            async def save(orders: list[Order]) -> None: ...
+
+        A batch starts when it has `size` events, at most 10,000, or when its first has waited for `wait` seconds, at
+        most 60. It has at most one event of each key. If one of several events fails, each runs again in a batch of
+        its own, without using an attempt. A publish must name its event with `context=event.context`.
+        """
+
+        def register(handler: Handler) -> Handler:
+            self._check_stopped()
+            adapted = with_payload(handler, Event, is_batch=True)
+            self._subscriptions.append(BatchSubscription(pattern, adapted, ordered_by, size, wait))
+            if ordered_by is not None:
+                self._note_schema(pattern, _payload_type(handler, Event, is_batch=True))
             return handler
 
         _check_name(pattern)
@@ -169,14 +190,14 @@ class Service:
     def outbox_statement(
         self, event: str, data: object, **options: Unpack[OutboxOptions]
     ) -> Coroutine[Any, Any, Statement]:
-        """Returns SQL that adds an event to a transaction. Await it, or use `blocking`. See `Broker.outbox_statement`."""
+        """Returns SQL that adds an event to the outbox. Await it, or use `blocking`. See `Broker.outbox_statement`."""
         return self._async_broker().outbox_statement(event, data, **options)
 
     def cancel_statement(self, event: str, id: str) -> Coroutine[Any, Any, Statement]:
         """Returns SQL that cancels a delayed event. Await it, or use `blocking`. See `Broker.cancel_statement`."""
         return self._async_broker().cancel_statement(event, id)
 
-    def inbox_statement(self, event: Event) -> Statement:
+    def inbox_statement(self, event: Event | Sequence[Event]) -> Statement:
         """Returns SQL that records a handled event in a transaction. See `Broker.inbox_statement`."""
         require_postgres(self._options)
         return inbox_statement(event)
@@ -313,6 +334,11 @@ class Service:
             raise MeshError("invalid", f"the calling function is not async; {hint}") from None
         return self.broker
 
+    def _note_schema(self, pattern: str, type: object) -> None:
+        # A type that has no schema proves nothing.
+        with suppress(Exception):
+            self._schemas[pattern] = encode(json_schema(type, "validation", is_exhaustive=True))
+
     def _check_stopped(self) -> None:
         if self._broker is not None:
             raise MeshError("invalid", f"the service {self.name} is already running")
@@ -332,20 +358,36 @@ def _check_name(name: object) -> None:
         raise MeshError("invalid", 'the decorator needs a name, as in `@service.serve("count")`')
 
 
-def _payload_type(handler: Callable[..., object], received: type[Event | ToolCall]) -> object:
+def _annotation(parameter: inspect.Parameter, is_batch: bool) -> Any:
+    """Returns a parameter's type or, for a batch, the type of its items."""
+    annotation = Any if parameter.annotation is parameter.empty else parameter.annotation
+    if not is_batch or annotation is Any:
+        return annotation
+    if (get_origin(annotation) or annotation) not in (list, Sequence, Iterable):
+        raise MeshError("invalid", f"`{parameter.name}` receives a batch, so its type must be a list")
+    return next(iter(get_args(annotation)), Any)
+
+
+def _payload_type(handler: Callable[..., object], received: type[Event | ToolCall], is_batch: bool = False) -> object:
     """Returns `Any` unless the handler takes a payload, and states its type."""
-    first = next((it.annotation for it in inspect.signature(handler, eval_str=True).parameters.values()), Any)
-    return Any if first in (inspect.Parameter.empty, received, received | None) else first
+    parameters = inspect.signature(handler, eval_str=True).parameters.values()
+    first = next((_annotation(it, is_batch) for it in parameters), Any)
+    return Any if first in (received, received | None) else first
 
 
-def with_payload(handler: Callable[..., object], received: type[Event | ToolCall]) -> Callable[[Any], object]:
-    """Adapts a handler that takes a payload, what was `received`, or both, to one that takes the latter."""
+def with_payload(
+    handler: Callable[..., object], received: type[Event | ToolCall], is_batch: bool = False
+) -> Callable[[Any], object]:
+    """Adapts a handler that takes a payload, what was `received`, or both, to one that takes the latter.
+
+    For a batch, each of those is a list.
+    """
     check_handler(handler)
     declared = list(inspect.signature(handler, eval_str=True).parameters.values())
     envelopes = (received, received | None)
     # Further parameters keep their defaults.
     parameters = declared[:1] + [it for it in declared[1:] if it.default is it.empty or it.annotation in envelopes]
-    annotations = [Any if it.annotation is it.empty else it.annotation for it in parameters]
+    annotations = [_annotation(it, is_batch) for it in parameters]
     takes_payload = bool(annotations) and annotations[0] not in envelopes
     decode = decoder(annotations.pop(0), "data" if received is Event else "input") if takes_payload else None
     if len(annotations) > 1 or any(it not in (*envelopes, Any) for it in annotations):
@@ -355,14 +397,16 @@ def with_payload(handler: Callable[..., object], received: type[Event | ToolCall
     is_named = [it.kind is it.KEYWORD_ONLY or it is not declared[index] for index, it in enumerate(parameters)]
     names = [it.name for it in itertools.compress(parameters, is_named)]
 
-    def call(message: Event | ToolCall) -> Any:
-        arguments = ([decode(message.json)] if decode else []) + ([message] if annotations else [])
+    def call(message: Any) -> Any:
+        arguments = [message] if annotations else []
+        if decode:
+            arguments.insert(0, [decode(it.json) for it in message] if is_batch else decode(message.json))
         if not names:
             return handler(*arguments)
         positional = len(arguments) - len(names)
         return handler(*arguments[:positional], **dict(zip(names, arguments[positional:], strict=True)))
 
-    async def call_async(message: Event | ToolCall) -> object:
+    async def call_async(message: object) -> object:
         return await call(message)
 
     return call_async if inspect.iscoroutinefunction(handler) else call

@@ -3,7 +3,7 @@
 import itertools
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple, Required, TypedDict
 from uuid import UUID
@@ -81,7 +81,11 @@ def to_statement(result: Message) -> Statement:
     return Statement(re.sub(r"\$\d+", "%s", result["sql"]), tuple(result["parameters"]))
 
 
-def inbox_statement(event: Event) -> Statement:
-    if not isinstance(event, Event) or event.inbox_ticket is None:
+def inbox_statement(events: Event | Sequence[Event]) -> Statement:
+    given = events if isinstance(events, Sequence) else [events]
+    tickets = [it.inbox_ticket for it in given if isinstance(it, Event) and it.inbox_ticket]
+    if len(tickets) < len(given):
         raise MeshError("invalid", "the inbox needs the handler's `Event`, which is its second parameter")
-    return Statement("SELECT _mesh.inbox(%s) AS first", (event.inbox_ticket,))
+    return Statement(
+        "SELECT _mesh.inbox(ticket) AS first FROM string_to_table(%s, ',') AS ticket", (",".join(tickets),)
+    )

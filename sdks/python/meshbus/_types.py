@@ -100,6 +100,17 @@ class Subscription:
 
 
 @dataclass(frozen=True)
+class BatchSubscription:
+    """A handler that takes up to `size` events, of which the first has waited for up to `wait` seconds."""
+
+    pattern: str
+    handler: Callable[[list[Event]], object]
+    ordered_by: str | None
+    size: int
+    wait: float
+
+
+@dataclass(frozen=True)
 class Published:
     """The broker's confirmation of an event."""
 

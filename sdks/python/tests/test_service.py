@@ -16,7 +16,7 @@ from typing import Annotated, Any, Literal
 from unittest.mock import patch
 from uuid import UUID
 
-from meshbus import Event, MeshError, NoRespondersError, Service, TimedOutError, ToolCall, ToolFailedError
+from meshbus import Event, MeshError, NoRespondersError, Reject, Service, TimedOutError, ToolCall, ToolFailedError
 from meshbus._payloads import Undecodable, decoder, encode
 from meshbus.testing import TestMesh
 from pydantic import AliasPath, BaseModel, Field, SecretBytes, SecretStr
@@ -354,6 +354,39 @@ class ServiceTest(unittest.IsolatedAsyncioTestCase):
                 _ = await asyncio.to_thread(shop.publish, "placed", 1)
             with self.assertRaisesRegex(MeshError, "already running"):
                 shop.serve("late")(lambda: None)
+
+
+class BatchTest(unittest.IsolatedAsyncioTestCase):
+    async def test_publish_names_its_event_and_is_not_repeated_after_a_failed_batch(self):
+        stock = Service("stock", emits=["reserved"])
+        sizes = []
+
+        @stock.on_batch("shop.placed", size=3, wait=60, ordered_by="/id")
+        async def reserve(orders: list[Order], events: list[Event]):
+            sizes.append(len(orders))
+            with self.assertRaisesRegex(MeshError, "must name the one"):
+                await stock.publish("reserved", 0)
+            for event in events:
+                await stock.publish("reserved", 0, context=event.context)
+            if any(order.id == 2 for order in orders):
+                raise Reject("sold out")
+
+        async with TestMesh(stock) as mesh:
+            for id in 1, 2, 3:
+                await mesh.publish("shop.placed", {"id": id})
+            history = await mesh.settle()
+        self.assertEqual((sizes, history.published["stock.reserved"]), ([3, 1, 1, 1], [0, 0, 0]))
+        self.assertEqual([it.data for it in history.dead_letters], [{"id": 2}])
+
+    async def test_wrong_types_and_limits_are_refused(self):
+        def single(order: Order): ...
+
+        stock = Service("stock")
+        with self.assertRaisesRegex(MeshError, "must be a list"):
+            stock.on_batch("shop.placed")(single)
+        stock.on_batch("shop.placed", size=0)(lambda orders: None)
+        with self.assertRaisesRegex(MeshError, "size from 1 to 10,000"):
+            await TestMesh(stock).__aenter__()
 
 
 if __name__ == "__main__":

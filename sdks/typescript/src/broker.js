@@ -9,7 +9,14 @@ const { types } = require("node:util");
 
 const { MeshError, Reject, Retry, ToolFailure, Undecodable } = require("./errors.js");
 const { decode, encode } = require("./json.js");
-const { CONNECT_OPTIONS, checkOptions, millis, OUTBOX_OPTIONS, PUBLISH_OPTIONS, REQUEST_OPTIONS } = require("./options.js");
+const {
+  CONNECT_OPTIONS,
+  checkOptions,
+  millis,
+  OUTBOX_OPTIONS,
+  PUBLISH_OPTIONS,
+  REQUEST_OPTIONS,
+} = require("./options.js");
 const { Received, Run } = require("./run.js");
 const { Runtime, Window, withCallerStack } = require("./runtime.js");
 const { inboxStatement, outboxParams, requirePostgres, toStatement } = require("./statements.js");
@@ -23,6 +30,7 @@ const DEFAULT_REQUEST_MS = 30_000;
 /** A wrapper such as `npm start` may pass on a Ctrl-C that this process has also received, within this time. */
 const REPEATED_SIGNAL_MS = 500;
 const MAX_ERROR_LENGTH = 4096;
+const CONTEXT_REMEDY = "pass `{ context: event.context }`, or `{ context: {} }` for none";
 const YIELDS = "a handler cannot be a generator, because its code would never run; return a value instead";
 
 /** @type {AsyncLocalStorage<Run>} All brokers share it, because a handler can publish through another service. */
@@ -136,11 +144,13 @@ class Broker {
   /**
    * @param {readonly api.Subscription[]} all
    * @param {Map<string, string | undefined>} schemas The payloads' JSON Schemas, against which `orderedBy` is checked.
+   * @param {Map<string, { size: number, waitMs: number }>} [batches] The limits of the handlers that take batches.
    */
-  async subscribeTyped(all, schemas) {
+  async subscribeTyped(all, schemas, batches) {
     const subscriptions = all.map(({ handler, ...subscription }) => {
       const { pattern = "", orderedBy } = checkOptions(subscription, ["pattern", "orderedBy"]);
-      return { pattern, orderedBy, schema: schemas.get(pattern), handler: this.register(handler, pattern) };
+      const [schema, batch] = [schemas.get(pattern), batches?.get(pattern)];
+      return { pattern, orderedBy, schema, batch, handler: this.register(handler, pattern) };
     });
     await this.runtime.request("subscribe", { subscriptions });
   }
@@ -238,6 +248,10 @@ class Broker {
    */
   #send(method, name, params, explicit, maxWaitMs) {
     const run = activeRun();
+    if (run?.isBatch && method !== "request" && explicit === undefined) {
+      const problem = `a batch has several events, so ${name} must name the one that has caused it`;
+      throw new MeshError("invalid", `${problem}; ${CONTEXT_REMEDY}`);
+    }
     // A task that has outlived its handler may be working for other events. A tracer's baggage is that handler's too.
     const ended = run ? undefined : currentRun.getStore();
     if (ended && explicit === undefined) logLateUse(name, ended);
@@ -258,6 +272,7 @@ class Broker {
   #receive({ id = 0, method, params }) {
     switch (method) {
       case "event":
+      case "batch":
         return void this.#runHandler(
           id,
           params,
@@ -289,16 +304,21 @@ class Broker {
    * @param {(output: unknown, isUnaffected: boolean) => object} onSuccess
    * @param {(error: unknown) => object} onFailure
    */
-  async #runHandler(id, { handler, body, ...metadata }, payload, onSuccess, onFailure) {
-    const { handler: handle, name: registered } = this.#handlers[handler];
-    const run = new Run(this, metadata.context, registered);
-    const received = Object.assign(new Received(run), metadata, { json: body });
+  async #runHandler(id, params, payload, onSuccess, onFailure) {
+    const { handler: handle, name: registered } = this.#handlers[params.handler];
+    const run = new Run(this, params.context ?? {}, registered);
+    run.isBatch = params.events !== undefined;
+    const receive = (/** @type {any} */ { handler: _, body, ...metadata }) =>
+      Object.assign(new Received(run), metadata, { json: body });
+    /** @type {any[]} */
+    const all = run.isBatch ? params.events.map(receive) : [receive(params)];
     const isEvent = payload === "data";
-    const name = isEvent ? `${received.module}.${received.name}` : registered;
+    const name = isEvent && !run.isBatch ? `${params.module}.${params.name}` : registered;
     this.#runs.set(id, run);
     try {
-      received[payload] = decode(body);
-      const message = { name, parent: run.context, id: received.id };
+      for (const each of all) each[payload] = decode(each.json);
+      const message = { name, parent: run.context, id: params.id };
+      const received = run.isBatch ? all : all[0];
       const output = await inSpan(isEvent ? "process" : "handle", message, () => currentRun.run(run, handle, received));
       // A wrapper hides a generator function from `checkHandler`.
       if (types.isGeneratorObject(output)) throw new MeshError("invalid", YIELDS);
@@ -306,8 +326,7 @@ class Broker {
     } catch (error) {
       const isDeliberate = [Reject, Retry, ToolFailure, Undecodable].some((kind) => error instanceof kind);
       if (!isDeliberate && !run.isCancelled) {
-        const event = `the event ${name} with ID ${JSON.stringify(received.id)}, attempt ${received.attempt}`;
-        console.error("mesh: the handler failed for %s:", isEvent ? event : `a call of ${name}`, error);
+        console.error("mesh: the handler failed for %s:", isEvent ? describeEvents(all) : `a call of ${name}`, error);
       }
       try {
         this.runtime.respond(id, onFailure(error));
@@ -319,6 +338,13 @@ class Broker {
       this.#runs.delete(id);
     }
   }
+}
+
+/** @param {api.ReceivedEvent[]} events */
+function describeEvents(events) {
+  const [{ module, name, id, attempt }] = events;
+  const first = `the event ${module}.${name} with ID ${JSON.stringify(id)}`;
+  return events.length > 1 ? `a batch of ${events.length}, from ${first}` : `${first}, attempt ${attempt}`;
 }
 
 /** Returns the run of the calling handler. A timer that it has left behind has none. */
@@ -335,8 +361,7 @@ function logLateUse(name, run) {
   if (run.hasLoggedLateUse) return;
   run.hasLoggedLateUse = true;
   const problem = `${name} is sent by a task that has outlived the handler for ${run.name}`;
-  const remedy = "pass `{ context: event.context }`, or `{ context: {} }` for none";
-  console.error("mesh: %s, so it has neither a cause nor baggage; %s", problem, remedy);
+  console.error("mesh: %s, so it has neither a cause nor baggage; %s", problem, CONTEXT_REMEDY);
 }
 
 /**

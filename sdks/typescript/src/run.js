@@ -8,6 +8,7 @@ class Run {
   isFinished = false;
   isCancelled = false;
   hasLoggedLateUse = false;
+  isBatch = false;
   #controller = new AbortController();
   /** The ways in which the handler can notice a cancellation: its signal, and each publish or call in progress. */
   #observers = 0;

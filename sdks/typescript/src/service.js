@@ -28,6 +28,8 @@ class Service {
   #subscriptions = [];
   /** @type {Map<string, string | undefined>} The JSON Schemas of the ordered handlers' payloads, by pattern. */
   #orderedSchemas = new Map();
+  /** @type {Map<string, { size: number, waitMs: number }>} The limits of the batch handlers, by pattern. */
+  #batches = new Map();
   /** @type {{ name: string, description: string, handler: (call: any) => unknown }[]} */
   #tools = [];
   /** @type {{ of: "data" | "input" | "output", name: string, schema: any }[]} */
@@ -67,6 +69,17 @@ class Service {
     const [handler, options, schema] = withPayload("data", rest);
     this.#subscriptions.push({ ...checkOptions(options, ["orderedBy"]), pattern, handler });
     if (schema && options?.orderedBy) this.#orderedSchemas.set(pattern, toExhaustiveSchema(schema));
+    return this;
+  }
+
+  /** @type {(pattern: string, ...rest: any[]) => this} */
+  onBatch(pattern, ...rest) {
+    this.#checkStopped();
+    const [handler, options, schema] = withPayloads(rest);
+    const { size = 100, waitMs = 100, orderedBy } = checkOptions(options, ["size", "waitMs", "orderedBy"]);
+    this.#subscriptions.push({ pattern, handler, orderedBy });
+    this.#batches.set(pattern, { size, waitMs: millis(waitMs) });
+    if (schema && orderedBy) this.#orderedSchemas.set(pattern, toExhaustiveSchema(schema));
     return this;
   }
 
@@ -181,7 +194,7 @@ class Service {
     for (const { name, handler } of this.#tools) steps.push(() => broker.handle(name, handler));
     // Events come last, because subscribing starts their delivery.
     if (this.#subscriptions.length > 0) {
-      steps.push(() => broker.subscribeTyped(this.#subscriptions, this.#orderedSchemas));
+      steps.push(() => broker.subscribeTyped(this.#subscriptions, this.#orderedSchemas, this.#batches));
     }
     try {
       await perform(steps, broker);
@@ -342,23 +355,50 @@ function toExhaustiveSchema(schema) {
  * @returns {[handler: (received: any) => unknown, options: any, schema?: unknown]}
  */
 function withPayload(root, given) {
+  const [handler, options, schema] = splitArguments(given);
+  if (schema === undefined) return [(received) => handler(received[root], received), options];
+  return [async (received) => handler(await validate(schema, root, received), received), options, schema];
+}
+
+/**
+ * Like `withPayload`, for a handler that takes a batch.
+ *
+ * @param {any[]} given
+ * @returns {[handler: (events: any) => unknown, options: any, schema?: unknown]}
+ */
+function withPayloads(given) {
+  const [handler, options, schema] = splitArguments(given);
+  const payload = (/** @type {any} */ event) => (schema === undefined ? event.data : validate(schema, "data", event));
+  return [async (events) => handler(await Promise.all(events.map(payload)), events), options, schema];
+}
+
+/**
+ * @param {any[]} given An optional schema, the handler and its options.
+ * @returns {[handler: (payload: unknown, received: unknown) => unknown, options: any, schema?: api.Schema<unknown>]}
+ */
+function splitArguments(given) {
   // A schema can be a function too.
   const [schema, handler, options] = given[0]?.["~standard"] ? given : [undefined, ...given];
   checkHandler(handler);
   if (typeof options === "function") throw new MeshError("invalid", "the schema is not a Standard Schema");
   if (options?.["~standard"]) throw new MeshError("invalid", "the schema must come before the handler");
-  if (schema === undefined) return [(received) => handler(received[root], received), options];
+  return [handler, options, schema];
+}
 
-  const checked = async (/** @type {any} */ received) => {
-    /** @type {Awaited<ReturnType<api.Schema<unknown>["~standard"]["validate"]>>} */
-    const result = await schema["~standard"].validate(received[root]);
-    if (!result.issues) return handler(result.value, received);
-    const { path = [], message = "invalid" } = result.issues[0] ?? {};
-    const keys = Array.from(path, (step) => (typeof step === "object" ? step.key : step));
-    const field = keys.map((key) => (typeof key === "number" ? `[${key}]` : `.${String(key)}`)).join("");
-    throw new Undecodable(`${root}${field}: ${message}`);
-  };
-  return [checked, options, schema];
+/**
+ * Returns the payload of an event or a call, as the schema converts it.
+ *
+ * @param {api.Schema<unknown>} schema
+ * @param {"data" | "input"} root
+ * @param {any} received
+ */
+async function validate(schema, root, received) {
+  const result = await schema["~standard"].validate(received[root]);
+  if (!result.issues) return result.value;
+  const { path = [], message = "invalid" } = result.issues[0] ?? {};
+  const keys = Array.from(path, (step) => (typeof step === "object" ? step.key : step));
+  const field = keys.map((key) => (typeof key === "number" ? `[${key}]` : `.${String(key)}`)).join("");
+  throw new Undecodable(`${root}${field}: ${message}`);
 }
 
 module.exports = { Service, TestMesh };

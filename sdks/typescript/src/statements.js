@@ -55,14 +55,16 @@ function toStatement({ sql, parameters }) {
 }
 
 /**
- * @param {any} event
+ * @param {any} events
  * @returns {api.Statement}
  */
-function inboxStatement(event) {
-  if (typeof event?.inboxTicket !== "string") {
+function inboxStatement(events) {
+  const tickets = [events].flat().map((event) => event?.inboxTicket);
+  if (!tickets.every((ticket) => typeof ticket === "string")) {
     throw new MeshError("invalid", "the inbox needs the handler's event, which is its second parameter");
   }
-  return { text: "SELECT _mesh.inbox($1) AS first", values: [event.inboxTicket] };
+  const text = "SELECT _mesh.inbox(ticket) AS first FROM string_to_table($1, ',') AS ticket";
+  return { text, values: [tickets.join(",")] };
 }
 
 module.exports = { inboxStatement, longMillis, outboxParams, requirePostgres, toStatement };

@@ -187,3 +187,18 @@ test("closing ends the wait for a broker", async () => {
   const shop = new Service("shop", { env: { MESH_URL: "nats://127.0.0.1:1" } });
   await Promise.all([shop.run(), shop.close()]);
 });
+
+test("a publish from a batch must name its event", async (t) => {
+  const stock = new Service("stock", { emits: ["reserved"], delivery: { max_attempts: 1 } });
+  const sizes: number[] = [];
+  const reserve = async (orders: unknown[]) => {
+    sizes.push(orders.length);
+    await stock.publish("reserved", 0);
+  };
+  const mesh = await TestMesh.start(stock.onBatch("shop.placed", reserve, { size: 2, waitMs: 60_000 }));
+  t.after(() => mesh.close());
+  await Promise.all([mesh.publish("shop.placed", 1), mesh.publish("shop.placed", 2)]);
+  const { deadLetters } = await mesh.settle();
+  assert.deepEqual(sizes, [2, 1, 1]);
+  assert.match(deadLetters[0].error, /stock\.reserved must name the one/);
+});

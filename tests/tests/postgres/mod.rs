@@ -1,9 +1,11 @@
 //! `mesh-postgres` on a real PostgreSQL and the in-memory broker. The tests of the SDK, of the guides
 //! and of the cutover use it with real brokers.
 
+mod delayed;
 mod inbox;
 mod outbox;
 mod pgbouncer;
+mod statements;
 mod store;
 mod test_mesh;
 

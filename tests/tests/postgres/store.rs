@@ -39,6 +39,7 @@ async fn concurrent_migrations_succeed_and_need_no_privileges_afterwards() {
     let pool = PgPool::connect(&server.url()).await.unwrap();
     try_join_all((0..8).map(|_| mesh_postgres::migrate(&pool))).await.unwrap();
     let grants = "CREATE ROLE app LOGIN; GRANT USAGE ON SCHEMA _mesh TO app;
+        GRANT USAGE ON ALL SEQUENCES IN SCHEMA _mesh TO app;
         GRANT ALL ON ALL TABLES IN SCHEMA _mesh TO app";
     sqlx::raw_sql(grants).execute(&pool).await.unwrap();
     let store = open(&server.url().replace("postgres@", "app@")).await;

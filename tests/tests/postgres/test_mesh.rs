@@ -1,6 +1,6 @@
 //! Inbox handlers and the outbox in a `TestMesh`.
 
-use mesh_postgres::{Transaction, inbox};
+use mesh_postgres::{PublishOptions, Transaction, inbox};
 use mesh_service::Failure;
 use mesh_testkit::faults::Plan;
 use mesh_testkit::mesh::TestMesh;
@@ -56,6 +56,25 @@ async fn clock_stands_still_for_the_store_and_skips_retry_delays() {
     let history = mesh.settle().await;
     let published_at = history.single_event("stock.reserved").entries().next().unwrap().at;
     assert_eq!(published_at.as_secs(), DELAY.as_secs(), "{history}");
+}
+
+#[tokio::test]
+async fn advance_stops_at_each_delayed_event_and_ignores_those_of_earlier_tests() {
+    const DAY: Duration = Duration::from_hours(24);
+    async fn repeat(tx: &mut Transaction, _: Any) -> Result {
+        Ok(tx.publish_with(0, &Reserved(0), PublishOptions::new().delay(100 * DAY)).map(drop)?)
+    }
+    let fixture = Fixture::start().await;
+    for _ in 0..2 {
+        let (stock, outbox) = fixture.attach(stock().on(inbox(repeat))).await;
+        let mesh = TestMesh::run([stock]).await.unwrap();
+        let mut connection = fixture.pool.acquire().await.unwrap();
+        let tomorrow = PublishOptions::new().at(std::time::SystemTime::now() + DAY);
+        outbox.publish_with(&mut connection, 0, &Reserved(0), tomorrow).await.unwrap();
+        for (duration, expected) in [(DAY / 2, 0), (DAY / 2, 1), (299 * DAY, 3), (DAY, 4)] {
+            assert_eq!(mesh.advance(duration).await.events("stock.reserved").len(), expected);
+        }
+    }
 }
 
 #[tokio::test]

@@ -28,7 +28,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join;
-use mesh_core::event::EventId;
 use mesh_core::port::Reason;
 use mesh_core::tool::{ToolFailure, codes};
 use mesh_postgres::internal::Attachment;
@@ -42,7 +41,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::peer::Peer;
-use crate::protocol::{Call, CallResult, Context, Event, EventResult, RunResult};
+use crate::postgres::Database;
+use crate::protocol::{Batch, Call, CallResult, Context, Event, EventResult, RunResult};
 
 /// Why a run has no result.
 enum Stopped {
@@ -56,8 +56,22 @@ struct Run<'a> {
     method: &'static str,
     /// The handler's pattern or tool.
     name: &'a str,
-    body: &'a str,
+    body: Option<&'a str>,
     timeout: Option<Duration>,
+}
+
+/// A handler of events in the module.
+pub(crate) struct Subscriber {
+    /// The number that the client has chosen.
+    pub(crate) handler: u64,
+    pub(crate) pattern: String,
+    pub(crate) database: Option<Arc<Database>>,
+}
+
+impl Subscriber {
+    fn attachment(&self) -> Option<&Attachment> {
+        self.database.as_deref().map(|database| &database.attachment)
+    }
 }
 
 pub(crate) struct RemoteHandlers {
@@ -102,41 +116,55 @@ impl RemoteHandlers {
 
     pub(crate) async fn event(
         &self,
-        handler: u64,
-        pattern: &str,
+        subscriber: &Subscriber,
         received: ReceivedEvent,
-        database: Option<&Attachment>,
     ) -> Result<(), HandlerError> {
         let id = self.peer.next_id();
-        let event_ids = EventIds::new(pattern, &received);
-        let inbox_ticket = database.and_then(|database| database.inbox_ticket(pattern, &received));
-        let had_outage = database.map(Attachment::watch_for_outage);
-        let event = &received.event;
-        let params = Event {
-            handler,
-            context: Context::new(id, received.context),
-            headers: event.extra().into(),
-            module: received.module.as_str(),
-            name: received.name.as_str(),
-            id: event.id().as_str(),
-            source: event.source(),
-            node: event.node(),
-            time: event.time().to_string(),
-            causation_id: event.causation().map(EventId::as_str),
-            schema: event.schema(),
-            attempt: received.attempt,
-            replayed: received.replayed,
-            interrupted: received.interrupted,
-            sender_verified: received.sender_verified,
-            inbox_ticket,
-        };
-        let limit = self.event_timeout;
-        self.event_ids.lock().insert(id, Arc::new(event_ids));
-        let body = event.data().as_str();
-        let run = Run { id, method: "event", name: pattern, body, timeout: Some(limit) };
-        let result = self.run(run, &params).await;
+        let params = self.begin_event(subscriber, id, &received);
+        let body = Some(received.event.data().as_str());
+        let result = self.deliver(subscriber, id, "event", &params, body).await;
         self.event_ids.lock().remove(&id);
+        result
+    }
 
+    pub(crate) async fn batch(
+        &self,
+        subscriber: &Subscriber,
+        events: Vec<ReceivedEvent>,
+    ) -> Result<(), HandlerError> {
+        let runs = Vec::from_iter(events.iter().map(|_| self.peer.next_id()));
+        let events = events.iter().zip(&runs).map(|(received, run)| Event {
+            body: Some(received.event.data().as_str()),
+            ..self.begin_event(subscriber, *run, received)
+        });
+        let params = Batch { handler: subscriber.handler, events: events.collect() };
+        let result = self.deliver(subscriber, self.peer.next_id(), "batch", &params, None).await;
+        let mut event_ids = self.event_ids.lock();
+        for run in runs {
+            event_ids.remove(&run);
+        }
+        result
+    }
+
+    /// Gives the run its source of event IDs, and returns the event as the client receives it.
+    fn begin_event<'a>(&self, to: &Subscriber, run: u64, received: &'a ReceivedEvent) -> Event<'a> {
+        self.event_ids.lock().insert(run, Arc::new(EventIds::new(&to.pattern, received)));
+        let ticket = to.attachment().and_then(|it| it.inbox_ticket(&to.pattern, received));
+        Event::new(to.handler, run, received, ticket)
+    }
+
+    async fn deliver(
+        &self,
+        to: &Subscriber,
+        id: u64,
+        method: &'static str,
+        params: &(impl Serialize + Sync),
+        body: Option<&str>,
+    ) -> Result<(), HandlerError> {
+        let had_outage = to.attachment().map(Attachment::watch_for_outage);
+        let limit = self.event_timeout;
+        let run = Run { id, method, name: &to.pattern, body, timeout: Some(limit) };
+        let result = self.run(run, params).await;
         if let (Ok(EventResult { outcome, message, .. }), Some(had_outage)) = (&result, had_outage)
             && outcome == "failed"
             && had_outage.await
@@ -170,7 +198,8 @@ impl RemoteHandlers {
             timeout_ms: call.timeout.map(|timeout| timeout.as_millis()),
         };
         let failed = |message: String| ToolFailure::new(codes::FAILED, message);
-        let run = Run { id, method: "call", name: tool, body: call.input.as_str(), timeout: None };
+        let run =
+            Run { id, method: "call", name: tool, body: Some(call.input.as_str()), timeout: None };
         let mut has_expired = false;
         let cancel_when_expired = async {
             sleep_for(call.timeout).await;

@@ -192,12 +192,12 @@ impl Peer {
         id: u64,
         method: &str,
         others: &(impl Serialize + Sync),
-        body: &str,
+        body: Option<&str>,
     ) -> Result<T, String> {
         let (sender, response) = oneshot::channel();
         self.unanswered.lock().insert(id, sender);
-        let detached = self.detaches(body).then_some(body);
-        let params = OutgoingParams { others, body: detached.is_none().then_some(body) };
+        let detached = body.filter(|body| self.detaches(body));
+        let params = OutgoingParams { others, body: body.filter(|_| detached.is_none()) };
         self.send(&OutgoingRequest { jsonrpc: "2.0", id, method, params }, detached).await;
         let result = response.await.unwrap_or_else(|error| Err(error.to_string()));
         result

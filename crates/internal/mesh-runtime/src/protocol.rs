@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use mesh_core::event::{EventId, ExtraHeaders, TraceContext};
-use mesh_sdk::HandlerContext;
+use mesh_sdk::{HandlerContext, ReceivedEvent};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -136,6 +136,15 @@ pub(crate) struct Subscription {
     pub(crate) ordered_by: Option<String>,
     /// The JSON Schema of the handler's payload, as text.
     pub(crate) schema: Option<String>,
+    pub(crate) batch: Option<BatchLimits>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct BatchLimits {
+    /// Any value, so that a wrong one gets the message that names the limits.
+    pub(crate) size: serde_json::Value,
+    pub(crate) wait_ms: u32,
 }
 
 #[derive(Deserialize)]
@@ -193,7 +202,7 @@ pub(crate) type Span = BTreeMap<String, String>;
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Context {
-    /// The ID of the JSON-RPC request that started the handler.
+    /// Identifies the run of the handler or, in a batch, that of one event.
     pub(crate) run: Option<u64>,
     causation_id: Option<String>,
     traceparent: Option<String>,
@@ -231,6 +240,9 @@ impl Context {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Event<'a> {
     pub(crate) handler: u64,
+    /// Only in a batch. Otherwise the peer adds it, and may detach it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) body: Option<&'a str>,
     pub(crate) context: Context,
     pub(crate) headers: Headers,
     pub(crate) module: &'a str,
@@ -248,13 +260,49 @@ pub(crate) struct Event<'a> {
     pub(crate) inbox_ticket: Option<String>,
 }
 
+impl<'a> Event<'a> {
+    pub(crate) fn new(
+        handler: u64,
+        run: u64,
+        received: &'a ReceivedEvent,
+        inbox_ticket: Option<String>,
+    ) -> Self {
+        let event = &received.event;
+        Self {
+            handler,
+            body: None,
+            context: Context::new(run, received.context.clone()),
+            headers: event.extra().into(),
+            module: received.module.as_str(),
+            name: received.name.as_str(),
+            id: event.id().as_str(),
+            source: event.source(),
+            node: event.node(),
+            time: event.time().to_string(),
+            causation_id: event.causation().map(EventId::as_str),
+            schema: event.schema(),
+            attempt: received.attempt,
+            replayed: received.replayed,
+            interrupted: received.interrupted,
+            sender_verified: received.sender_verified,
+            inbox_ticket,
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(crate) struct Batch<'a> {
+    pub(crate) handler: u64,
+    pub(crate) events: Vec<Event<'a>>,
+}
+
 /// The result of a handler.
 pub(crate) trait RunResult: WithBody + Send {
     /// Returns whether the handler has succeeded without noticing any cancellation.
     fn is_unaffected_success(&self) -> bool;
 }
 
-/// The result of `event`.
+/// The result of `event` and `batch`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct EventResult {

@@ -12,7 +12,7 @@ use mesh_core::port::{self, Connection, ErrorKind};
 use mesh_core::tool::ToolRef;
 use mesh_manifest::ModuleManifest;
 use mesh_postgres::internal::Attachment;
-use mesh_sdk::{Broker, Handlers, Health, SubscriptionState, ToolRequest};
+use mesh_sdk::{BatchLimits, Broker, Handlers, Health, SubscriptionState, ToolRequest};
 use mesh_service::internal::{IfUnavailable, Store};
 use mesh_service::{Endpoints, Extension as _};
 use serde_json::value::RawValue;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::declared::{Declared, ManifestSource};
 use crate::error::Error;
-use crate::handlers::RemoteHandlers;
+use crate::handlers::{RemoteHandlers, Subscriber};
 use crate::outgoing::Outgoing;
 use crate::peer::{Peer, Request};
 use crate::postgres::{self, Database};
@@ -327,26 +327,33 @@ impl Module {
 
     async fn subscribe(&self, params: protocol::Subscribe) -> Result<Value, Error> {
         let mut subscriptions = Vec::new();
-        for protocol::Subscription { handler, pattern, ordered_by, schema } in params.subscriptions
+        for protocol::Subscription { handler, pattern, ordered_by, schema, batch } in
+            params.subscriptions
         {
             let options =
                 self.declared.subscribe_options(&pattern, ordered_by, schema.as_deref())?;
-            subscriptions.push((handler, Arc::<str>::from(pattern), options));
+            let limits = batch.map(|protocol::BatchLimits { size, wait_ms }| {
+                let size = size.as_u64().and_then(|size| size.try_into().ok()).unwrap_or(0);
+                let limits = BatchLimits::new(size, millis(wait_ms));
+                limits.map_err(|error| Error::invalid(format!("{pattern}: {error}")))
+            });
+            let subscriber = Subscriber { handler, pattern, database: self.database.clone() };
+            subscriptions.push((Arc::new(subscriber), options, limits.transpose()?));
         }
         let subscribe = || {
             let mut all = Handlers::new();
-            for (handler, pattern, options) in subscriptions.iter().cloned() {
-                let handlers = Arc::clone(&self.handlers);
-                let database = self.database.clone();
-                all = all.on(options, move |event| {
-                    let handlers = Arc::clone(&handlers);
-                    let pattern = Arc::clone(&pattern);
-                    let database = database.clone();
-                    async move {
-                        let database = database.as_deref().map(|database| &database.attachment);
-                        handlers.event(handler, &pattern, event, database).await
-                    }
-                });
+            for (subscriber, options, limits) in subscriptions.iter().cloned() {
+                let shared = (Arc::clone(&self.handlers), subscriber);
+                all = match limits {
+                    None => all.on(options, move |event| {
+                        let (handlers, subscriber) = shared.clone();
+                        async move { handlers.event(&subscriber, event).await }
+                    }),
+                    Some(limits) => all.on_batch(options, limits, move |events| {
+                        let (handlers, subscriber) = shared.clone();
+                        async move { handlers.batch(&subscriber, events).await }
+                    }),
+                };
             }
             self.broker.subscribe_all(all)
         };

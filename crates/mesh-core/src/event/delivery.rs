@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::Rate;
 use crate::time::Backoff;
 use crate::topology::{ConsumerConfig, StreamName};
 
@@ -19,7 +20,8 @@ pub struct DeliverySettings {
     /// wait for a retry. From 1 to 10,000.
     ///
     /// The limit applies to the consumer on NATS, and to each process on AMQP. Default: 4,096, or
-    /// 1,024 for an ordered module on AMQP, whose process keeps that many events in memory.
+    /// 1,024 for an ordered module on AMQP, whose process keeps that many events in memory. A low
+    /// [`rate`](Self::rate) reduces the latter to the events of five minutes.
     pub max_in_flight: Option<usize>,
     /// Whether one process handles the events while the others stand by. Ordering by key requires
     /// this. Default: `false`.
@@ -28,6 +30,8 @@ pub struct DeliverySettings {
     /// then need not wait until NATS has confirmed an acknowledgement. A PostgreSQL store implies
     /// this. Default: `false`.
     pub shared_store: bool,
+    /// How many event handlers one process may start in a period. Default: no limit.
+    pub rate: Option<Rate>,
     /// How long a handler may run before it is cancelled, which counts as a failure. From 10 ms to
     /// 24 hours. Default: 5 minutes.
     pub handler_timeout: Duration,
@@ -44,6 +48,19 @@ impl DeliverySettings {
     /// a smaller one takes only some of its predecessor's events, and returns those behind the others.
     #[doc(hidden)]
     pub const FIXED_PREFETCH: usize = 1024;
+
+    /// Returns how many events RabbitMQ sends ahead to a process that wants `wanted`. Its consumer
+    /// timeout runs while they wait, so a low rate allows fewer. An ordered module gets a fixed number.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn prefetch(&self, wanted: usize) -> usize {
+        let limit = self.rate.map_or(usize::MAX, Rate::backlog);
+        match (self.ordered, self.max_in_flight) {
+            (true, Some(max_in_flight)) => max_in_flight,
+            (true, None) => Self::FIXED_PREFETCH.min(limit),
+            (false, _) => wanted.min(limit),
+        }
+    }
 
     /// Returns the settings of the module's consumer.
     #[must_use]
@@ -65,6 +82,7 @@ impl Default for DeliverySettings {
             max_in_flight: None,
             ordered: false,
             shared_store: false,
+            rate: None,
             handler_timeout: Duration::from_secs(5 * 60),
             shutdown_timeout: Duration::from_secs(8),
         }

@@ -27,6 +27,7 @@
 mod delivery;
 mod headers;
 mod pattern;
+mod rate;
 mod trace;
 
 #[cfg(test)]
@@ -50,6 +51,7 @@ pub use headers::{
     SCHEMA, SOURCE, STRUCTURED, TIME, TRACEPARENT, TRACESTATE, decode_header, encode_header,
 };
 pub use pattern::{EventPattern, PatternError};
+pub use rate::Rate;
 pub use trace::{TraceContext, TraceContextError, TraceParent, TraceParentError};
 
 /// An event's metadata and data. The event name is part of the subject.

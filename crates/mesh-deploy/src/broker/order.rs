@@ -13,8 +13,7 @@ pub(crate) fn reordered_consumers(
     new: &MeshFiles,
     broker: BrokerKind,
 ) -> Vec<ConsumerRef> {
-    let window =
-        |it: DeliverySettings| it.max_in_flight.unwrap_or(DeliverySettings::FIXED_PREFETCH);
+    let window = |it: DeliverySettings| it.prefetch(usize::MAX);
     let may_reorder = |before: DeliverySettings, after: DeliverySettings| {
         match (before.ordered, after.ordered) {
             (was_ordered, false) => was_ordered,

@@ -18,7 +18,7 @@
 //! | 1 | A handler is free, and less than 64 MiB is held ([`HandlerPool`]) | A waiting event delays no other, and a busy process leaves events to its replicas |
 //! | 2 | Each matching entry of `consumes` has a handler, or startup is over ([`Registry`]) | No handler misses the backlog by being registered second |
 //! | 3 | The earlier events of the key are settled, or a shared store has their success ([`Ticket`]) | First runs follow stream order, and no repeat follows a newer event |
-//! | 4 | The store has recorded the start ([`Runner`]) | A success is not repeated, and a crash is counted |
+//! | 4 | The rate allows a start ([`Pacer`]), and the store has recorded it ([`Runner`]) | A success is not repeated, and a crash is counted |
 //! | 5 | The broker is closing, or the delivery is revoked; this ends every wait | No event starts that another process may hold, and no attempt is used |
 //! | 6 | The broker has stored the failure record | A failed event is never just dropped |
 //! | 7 | Every matching handler has succeeded for this ID, and at least one for this event | An acknowledged event needs no further run, and was not mistaken for another |
@@ -44,6 +44,7 @@ use parking_lot::Mutex;
 use super::delivery::{DecodedEvent, Task, decode};
 use super::failing_keys::FailingKeys;
 use super::handler::{Handler, HandlerState};
+use super::pacer::Pacer;
 use super::pool::{HandlerPool, Permit};
 use super::registry::{Match, OrderKey, PendingEvent, Registry};
 use super::retry::Circumstance;
@@ -113,7 +114,11 @@ impl Dispatcher {
         };
         let consumes = EventPattern::minimal_filters(&settings.consumes);
         Ok(Self {
-            pool: Arc::new(HandlerPool::new(settings.concurrency, Arc::clone(clock))),
+            pool: Arc::new(HandlerPool::new(
+                settings.concurrency,
+                settings.delivery.rate,
+                Arc::clone(clock),
+            )),
             has_shared_store: settings.delivery.shared_store || runner.has_shared_store(),
             runner,
             clock: Arc::clone(clock),
@@ -186,7 +191,17 @@ impl Dispatcher {
 
         // The tickets in `matches` keep the next events of their keys waiting.
         let mut matches = Vec::new();
-        let mut task = Task { delivery: &delivery, slot: &slot, permit, arrival, is_repeat };
+        let pacer = self.pool.pacer.as_ref();
+        let paced_before = pacer.map_or(Duration::ZERO, Pacer::waited);
+        let mut task = Task {
+            delivery: &delivery,
+            slot: &slot,
+            permit,
+            pacer,
+            paced_before,
+            arrival,
+            is_repeat,
+        };
         let work = async {
             let ack = match &queued {
                 Ok(queued) => self.handle(queued, &mut matches, labels, &mut task).await?,

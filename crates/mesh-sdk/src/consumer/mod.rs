@@ -4,23 +4,27 @@
 //! ```text
 //! Worker ──▶ dispatch ──▶ runner ──▶ handler     a delivery goes from left to right
 //!               │            │
+//!               │            ├── batch           gathers events for one call
 //!               │            ├── retry           decides what follows a failure
 //!               │            └── failures        remembers the failures of all events
 //!               ├── delivery                     decodes the event, and holds its permits
 //!               ├── registry                     matches events with handlers, and queues them by key
 //!               ├── failing_keys                 remembers the keys whose events fail
 //!               ├── pool                         limits the handlers that run at once
+//!               ├── pacer                        limits the rate of their starts
 //!               └── window                       knows the broker's limit
 //! ```
 //!
 //! Start with [`dispatch`], which has the states of a delivery. [`health`] summarises the parts.
 
+mod batch;
 mod delivery;
 mod dispatch;
 mod failing_keys;
 mod failures;
 mod handler;
 mod health;
+mod pacer;
 mod pool;
 mod registry;
 mod retry;
@@ -65,16 +69,18 @@ impl Consumer {
     }
 
     /// Opens the consumer, which is read until the worker stops. It takes no event before the first
-    /// [`register`](Self::register).
+    /// [`register`](Self::register), whose largest batch has `batch_size` events.
     pub(crate) async fn start(
         events: Events,
         connection: &Connection,
         settings: &Settings,
         store: &Arc<dyn DedupStore>,
         observer: &Arc<Observer>,
+        batch_size: usize,
     ) -> Result<(Self, Worker), SubscribeError> {
         let name = events.consumer();
-        let window = Window::new(connection, settings, Arc::clone(&events.streams), name.clone());
+        let streams = Arc::clone(&events.streams);
+        let window = Window::new(connection, settings, streams, name.clone(), batch_size);
         let consumes = EventPattern::minimal_filters(&settings.consumes);
         let options = ConsumeOptions {
             patterns: Topology::event_filters(&name, &consumes)?,
@@ -86,8 +92,14 @@ impl Consumer {
             ..ConsumeOptions::default()
         };
         let labels = observer.labels.consumer(&name);
-        let runner =
-            Runner::new(connection, settings, Arc::clone(store), Arc::clone(observer), &labels);
+        let runner = Runner::new(
+            connection,
+            settings,
+            Arc::clone(store),
+            Arc::clone(observer),
+            &window,
+            &labels,
+        );
         let dispatcher = Arc::new(Dispatcher::new(connection, settings, window, runner, labels)?);
 
         let shared = Arc::clone(&dispatcher);

@@ -8,6 +8,10 @@
 //! event is runnable from its arrival, except while it waits for something else. The worker takes
 //! another event only while there are fewer runnable events than permits.
 //!
+//! An event that gathers for a batch counts as its share of one handler, and the running batch as one.
+//! With a rate, the worker also takes an event only when no other is about to start, so the backlog waits
+//! in the broker.
+//!
 //! The broker delivers retries before new events, so many failing events could occupy every handler.
 //! Two rules prevent that. A retry never counts as runnable, so the worker reads past it to the new
 //! events. A retry also needs a *retry place* as well as a permit. There are places for three quarters
@@ -16,10 +20,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesh_core::event::Rate;
 use mesh_core::port::Clock;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
+use super::pacer::Pacer;
 use crate::worker::Capacity;
 
 /// How long all handlers can be busy, with none finishing, before the pool counts as stalled.
@@ -28,12 +34,15 @@ const STALLED_AFTER: Duration = Duration::from_secs(30);
 const MAX_HELD_BYTES: usize = 64 << 20;
 /// How long a place stays taken after another service has refused its retry.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
+/// The load of one handler. It is large enough to be divided by the size of any batch.
+const WHOLE: u64 = 1 << 32;
 
 /// The permits for running event handlers. Permits are granted in request order.
 pub(super) struct HandlerPool {
     permits: Arc<Semaphore>,
     retry_places: Arc<Semaphore>,
     size: u32,
+    pub(super) pacer: Option<Pacer>,
     clock: Arc<dyn Clock>,
     load: Mutex<Load>,
     /// Wakes the task that reads the consumer.
@@ -44,8 +53,10 @@ pub(super) struct HandlerPool {
 struct Load {
     /// Whether a handler has been registered.
     is_open: bool,
-    /// The number of events that hold a permit, or need nothing else to run.
-    runnable: u32,
+    /// The events that hold a permit, or need nothing else to run. Each counts as [`WHOLE`] or less.
+    runnable: u64,
+    /// The same for the events that are about to start. It matters only with a rate.
+    starting: u64,
     /// The number of due retries that wait for a place.
     queued_retries: usize,
     held_bytes: usize,
@@ -59,15 +70,18 @@ pub(super) enum Sharing {
     Concurrent,
     Retry,
     Alone,
+    /// As one of a batch of this size, which needs no permit until it is complete.
+    Batch(usize),
 }
 
 impl HandlerPool {
-    pub(super) fn new(size: usize, clock: Arc<dyn Clock>) -> Self {
+    pub(super) fn new(size: usize, rate: Option<Rate>, clock: Arc<dyn Clock>) -> Self {
         let size = u16::try_from(size).unwrap_or(u16::MAX);
         Self {
             permits: Arc::new(Semaphore::new(size.into())),
             retry_places: Arc::new(Semaphore::new((usize::from(size) * 3 / 4).max(1))),
             size: size.into(),
+            pacer: rate.map(|rate| Pacer::new(rate, Arc::clone(&clock))),
             clock,
             load: Mutex::default(),
             relieved: Notify::new(),
@@ -82,7 +96,12 @@ impl HandlerPool {
 
     pub(super) fn has_free_handler(&self) -> bool {
         let load = self.load.lock();
-        load.is_open && load.runnable < self.size
+        load.is_open && load.runnable < u64::from(self.size) * WHOLE && !self.is_paced(&load)
+    }
+
+    /// Returns whether an event or a full batch waits for the rate.
+    fn is_paced(&self, load: &Load) -> bool {
+        self.pacer.is_some() && load.starting >= WHOLE
     }
 
     pub(super) fn queued_retries(&self) -> usize {
@@ -96,18 +115,20 @@ impl HandlerPool {
     /// Returns whether every handler is busy and none has finished for [`STALLED_AFTER`].
     pub(super) fn is_stalled(&self) -> bool {
         let idle = self.clock.monotonic().saturating_sub(self.load.lock().last_progress);
-        self.permits.available_permits() == 0 && idle >= STALLED_AFTER
+        let awaits_turn = self.pacer.as_ref().is_some_and(Pacer::has_turn);
+        self.permits.available_permits() == 0 && idle >= STALLED_AFTER && !awaits_turn
     }
 
     /// Counts a new event of this size as runnable. The returned handle holds no permit yet.
     pub(super) fn admit(self: &Arc<Self>, bytes: usize) -> Permit {
         let mut load = self.load.lock();
-        load.runnable += 1;
+        load.runnable += WHOLE;
+        load.starting += WHOLE;
         load.held_bytes += bytes;
         Permit {
             pool: Arc::clone(self),
             bytes,
-            is_runnable: true,
+            share: Share { pool: Arc::clone(self), runnable: WHOLE, starting: WHOLE },
             is_queued: false,
             held: None,
             place: None,
@@ -128,11 +149,38 @@ impl Capacity for Arc<HandlerPool> {
     }
 }
 
+/// One event's part of the [`Load`].
+pub(super) struct Share {
+    pool: Arc<HandlerPool>,
+    runnable: u64,
+    starting: u64,
+}
+
+impl Share {
+    fn set(&mut self, runnable: u64, starting: u64) {
+        if (runnable, starting) == (self.runnable, self.starting) {
+            return;
+        }
+        let mut load = self.pool.load.lock();
+        load.runnable = load.runnable + runnable - self.runnable;
+        load.starting = load.starting + starting - self.starting;
+        drop(load);
+        (self.runnable, self.starting) = (runnable, starting);
+        self.pool.relieved.notify_one();
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.set(0, 0);
+    }
+}
+
 /// One event's hold on a [`HandlerPool`]: no permit, one permit or all of them.
 pub(super) struct Permit {
     pool: Arc<HandlerPool>,
     bytes: usize,
-    is_runnable: bool,
+    share: Share,
     /// Whether the event waits for a retry place.
     is_queued: bool,
     held: Option<OwnedSemaphorePermit>,
@@ -142,6 +190,11 @@ pub(super) struct Permit {
 impl Permit {
     /// Acquires one permit, or all of them to run alone.
     pub(super) async fn acquire(&mut self, sharing: Sharing) {
+        if let Sharing::Batch(size) = sharing {
+            (self.held, self.place) = (None, None);
+            let share = WHOLE.div_ceil(size as u64);
+            return self.share.set(share, share);
+        }
         if sharing == Sharing::Retry && self.place.is_none() {
             self.release();
             self.set_queued(true);
@@ -149,18 +202,32 @@ impl Permit {
             self.set_queued(false);
         }
         let count = if sharing == Sharing::Alone { self.pool.size } else { 1 };
+        let runnable = if sharing == Sharing::Retry { self.share.runnable } else { WHOLE };
+        self.share.set(runnable, WHOLE);
         if self.held.as_ref().is_some_and(|held| held.num_permits() == count as usize) {
             return;
         }
         // An event that kept its permit while it waited for all of them would wait for itself.
         self.held = None;
-        if !self.is_runnable && sharing != Sharing::Retry {
-            self.is_runnable = true;
-            self.pool.load.lock().runnable += 1;
-        }
+        self.acquire_permits(count).await;
+    }
+
+    /// Acquires `count` permits, without changing the event's share.
+    pub(super) async fn acquire_permits(&mut self, count: u32) {
         // The semaphores are never closed.
         self.held = Arc::clone(&self.pool.permits).acquire_many_owned(count).await.ok();
         self.pool.record_progress();
+    }
+
+    /// Records that the event's handler, or the batch that it leads, is starting.
+    pub(super) fn start(&mut self, is_batch: bool) {
+        self.share.set(if is_batch { WHOLE } else { self.share.runnable }, 0);
+    }
+
+    /// Hands the event's share over to its batch.
+    pub(super) fn take_share(&mut self) -> Share {
+        let none = Share { pool: Arc::clone(&self.pool), runnable: 0, starting: 0 };
+        std::mem::replace(&mut self.share, none)
     }
 
     /// Keeps the retry place, if there is one, for [`REFUSAL_PAUSE`]. Refusals are quick, so retries
@@ -189,10 +256,7 @@ impl Permit {
         if self.held.take().is_some() {
             self.pool.record_progress();
         }
-        if self.is_runnable {
-            self.is_runnable = false;
-            self.pool.load.lock().runnable -= 1;
-        }
+        self.share.set(0, 0);
         self.pool.relieved.notify_one();
     }
 }

@@ -55,6 +55,16 @@ pub(super) enum Circumstance {
     Crowding,
 }
 
+impl Circumstance {
+    /// Takes `time` off the retry time that the event has spent.
+    pub(super) fn excusing(self, time: Duration) -> Self {
+        match self {
+            Self::BehindFailure { arrival } => Self::BehindFailure { arrival: arrival + time },
+            Self::Ordinary | Self::Crowding => self,
+        }
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
     Retry(Duration),

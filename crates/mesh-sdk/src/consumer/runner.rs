@@ -24,7 +24,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use mesh_core::event::{Event, RetryPolicy};
 use mesh_core::log_limit::LogLimit;
@@ -37,11 +36,13 @@ use mesh_core::text::Printable;
 use parking_lot::Mutex;
 use siphasher::sip::SipHasher;
 
+use super::batch::Verdict;
 use super::delivery::{DecodedEvent, Task, unless_released};
 use super::failures::{OutageDetector, WaitingRetries};
 use super::handler::{Handler, HandlerState};
 use super::pool::Sharing;
 use super::retry::{Awaited, Circumstance, Decision, Facts, after_failure};
+use super::window::Window;
 use crate::event::{HandlerError, ReceivedEvent};
 use crate::keyed::KeyedQueue;
 use crate::observe::{self, Gauge, HandlerContext, Labels, Observer};
@@ -60,7 +61,7 @@ const SKIP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The result of asking the store to start a run.
 enum Start {
-    Recorded,
+    Recorded(Sharing),
     /// The history already decides the result, so the handler must not run.
     Refused(HandlerState),
 }
@@ -80,6 +81,8 @@ pub(super) struct Runner {
     retries: Mutex<WaitingRetries>,
     outage: Mutex<OutageDetector>,
     handler_timeout: Duration,
+    /// A larger batch could never fill.
+    max_batch: usize,
     /// Makes a redelivered copy of an event wait for the result of the running one.
     running: KeyedQueue<DedupKey>,
     /// The runs that the store may have recorded as started.
@@ -95,6 +98,7 @@ impl Runner {
         settings: &Settings,
         store: Arc<dyn DedupStore>,
         observer: Arc<Observer>,
+        window: &Window,
         labels: &Labels,
     ) -> Self {
         Self {
@@ -105,6 +109,7 @@ impl Runner {
             retries: Mutex::default(),
             outage: Mutex::default(),
             handler_timeout: settings.delivery.handler_timeout,
+            max_batch: window.size.max(1),
             running: KeyedQueue::new(),
             unfinished: Mutex::default(),
             skip_warnings: LogLimit::new(1, SKIP_WARNING_INTERVAL),
@@ -157,16 +162,23 @@ impl Runner {
                     start = own_start;
                 }
             }
-            if let Start::Refused(state) = start {
-                return Ok(state);
-            }
+            let sharing = match start {
+                Start::Recorded(sharing) => sharing,
+                Start::Refused(state) => return Ok(state),
+            };
             let attempt = history.failures.saturating_add(1);
             let interrupted = history.interruptions > 0 || history.cancelled;
             let began_in_outage =
                 self.outage.lock().recent_runs().excuse(attempt, self.clock.monotonic());
             let received = ReceivedEvent { attempt, interrupted, ..event.clone() };
-            let call = handler.call(received, self.handler_timeout, &*self.clock, &self.observer);
-            let Err(error) = call.await else {
+            handler.report_interruption(&received, &self.observer);
+            let result = match sharing {
+                Sharing::Batch(size) => {
+                    Box::pin(self.call_in_batch(handler, &run, received, size, task)).await?
+                }
+                _ => self.call(handler, received).await,
+            };
+            let Err(error) = result else {
                 self.outage.lock().record_success(self.clock.monotonic());
                 self.finish(&run, &RunOutcome::Succeeded(fingerprint), task.slot).await;
                 return Ok(HandlerState::Processed);
@@ -181,7 +193,7 @@ impl Runner {
                 error: &error,
                 attempt,
                 postponements,
-                circumstance,
+                circumstance: circumstance.excusing(task.paced()),
                 is_refused,
                 is_ordered: task.delivery.info().ordered,
                 began_in_outage,
@@ -200,6 +212,44 @@ impl Runner {
         }
     }
 
+    async fn call(&self, handler: &Handler, event: ReceivedEvent) -> Result<(), HandlerError> {
+        handler.call(event, self.handler_timeout, &*self.clock, &self.observer).await
+    }
+
+    /// Calls the handler with a batch that contains `event`, and with that alone if the batch fails.
+    async fn call_in_batch(
+        &self,
+        handler: &Handler,
+        run: &RunKey,
+        event: ReceivedEvent,
+        size: usize,
+        task: &mut Task<'_>,
+    ) -> Result<Result<(), HandlerError>, Release> {
+        let Self { clock, observer, handler_timeout, .. } = self;
+        let result = async {
+            if let Some(batcher) = handler.batcher() {
+                let call =
+                    |events| handler.call_batch(events, *handler_timeout, &**clock, observer);
+                let verdict = batcher.run(event.clone(), size, &**clock, task, call).await?;
+                if let Verdict::Final(result) = verdict {
+                    return Ok(result);
+                }
+            }
+            let permit = task.permit.acquire(Sharing::Concurrent);
+            unless_released(task.delivery, task.slot, permit).await?;
+            let turn = task.turn().await?;
+            task.use_turn(turn).await;
+            task.check_held()?;
+            // The batch may have had effects.
+            Ok(self.call(handler, ReceivedEvent { interrupted: true, ..event }).await)
+        }
+        .await;
+        if result.is_err() {
+            self.finish(run, &RunOutcome::Cancelled, task.slot).await;
+        }
+        result
+    }
+
     /// Waits until the handler may run, and records the start. Updates `history` from the store.
     async fn start(
         &self,
@@ -212,14 +262,18 @@ impl Runner {
     ) -> Result<Start, Release> {
         loop {
             // The permit comes first: a crash must not count against an event that is only waiting.
-            self.acquire_permit(history, is_postponed, task).await?;
-            match self.begin(run, history, task.slot).await? {
+            let sharing = self.sharing(handler, history, is_postponed);
+            self.acquire_permit(sharing, task).await?;
+            let turn = if let Sharing::Batch(_) = sharing { None } else { task.turn().await? };
+            let status = self.begin(run, history, task.slot).await?;
+            task.use_turn(turn.filter(|_| status == DedupStatus::Started)).await;
+            match status {
                 // Another process may have taken over while this one waited for the store.
-                DedupStatus::Started if task.delivery.revoked().now_or_never().is_some() => {
+                DedupStatus::Started if task.check_held().is_err() => {
                     self.finish(run, &RunOutcome::Cancelled, task.slot).await;
                     return Err(Release);
                 }
-                DedupStatus::Started => return Ok(Start::Recorded),
+                DedupStatus::Started => return Ok(Start::Recorded(sharing)),
                 DedupStatus::Processed(recorded) if !recorded.matches(fingerprint) => {
                     return Ok(Start::Refused(HandlerState::Conflict));
                 }
@@ -378,24 +432,23 @@ impl Runner {
         self.retries.lock().count(self.clock.monotonic())
     }
 
-    /// Waits for a permit. An event that was running when two processes died waits for all permits,
-    /// so that it is the only suspect if the process dies again.
-    async fn acquire_permit(
-        &self,
-        history: &RunHistory,
-        is_postponed: bool,
-        task: &mut Task<'_>,
-    ) -> Result<(), Release> {
-        let is_suspect = history.interruptions >= MAX_INTERRUPTIONS - 1;
-        let sharing = if is_suspect {
+    /// An event that was running when two processes died waits for all permits, so that it is the only
+    /// suspect if the process dies again.
+    fn sharing(&self, handler: &Handler, history: &RunHistory, is_postponed: bool) -> Sharing {
+        if history.interruptions >= MAX_INTERRUPTIONS - 1 {
             Sharing::Alone
         } else if is_postponed || history.failures > 0 {
             Sharing::Retry
+        } else if handler.batcher().is_some() {
+            Sharing::Batch(handler.batch_size().min(self.max_batch))
         } else {
             Sharing::Concurrent
-        };
+        }
+    }
+
+    async fn acquire_permit(&self, sharing: Sharing, task: &mut Task<'_>) -> Result<(), Release> {
         unless_released(task.delivery, task.slot, task.permit.acquire(sharing)).await?;
-        if is_suspect {
+        if sharing == Sharing::Alone {
             // A crash is likely, so the acknowledgements of other events go out first. If that
             // fails, those events are redelivered and skipped as duplicates.
             let flush = self.transport.flush(DEFAULT_TIMEOUT);

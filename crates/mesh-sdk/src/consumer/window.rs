@@ -33,13 +33,17 @@ impl Window {
         settings: &Settings,
         streams: Arc<dyn Streams>,
         consumer: ConsumerName,
+        batch_size: usize,
     ) -> Self {
         let Settings { concurrency, delivery, .. } = *settings;
-        let read_ahead = if delivery.ordered {
-            delivery.max_in_flight.unwrap_or(DeliverySettings::FIXED_PREFETCH)
-        } else {
-            concurrency.saturating_mul(READ_AHEAD_PER_HANDLER)
-        };
+        let mut read_ahead = delivery.prefetch(concurrency.saturating_mul(READ_AHEAD_PER_HANDLER));
+        if batch_size > 1 && !delivery.ordered {
+            // The next batch fills while the others run. The transport asks for more if that is too little.
+            let wanted =
+                delivery.prefetch(concurrency.saturating_add(1)).saturating_mul(batch_size);
+            let limit = DeliverySettings::FIXED_PREFETCH.max(2 * batch_size);
+            read_ahead = read_ahead.max(wanted.min(limit));
+        }
         let has_ack_wait = connection.transport().capabilities().has(Capability::AckWait);
         let size = if delivery.ordered && !has_ack_wait {
             read_ahead

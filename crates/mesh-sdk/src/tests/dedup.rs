@@ -213,6 +213,19 @@ async fn event_interrupted_twice_runs_alone_after_a_flush() {
 }
 
 #[tokio::test]
+async fn event_interrupted_twice_does_not_wait_for_a_batch() {
+    let (fixture, audit, ..) = with_store(interrupted("b", 2)).await;
+    let runs = batches::listen(&audit, "mail.sent", 10, ok).await;
+    for id in ["a", "b", "c"] {
+        fixture.append(fixture.event("mail", id)).await;
+    }
+    fixture.run_until_idle().await;
+    assert_eq!(runs.read(), ["{} #1 interrupted"]);
+    fixture.advance(SECOND).await;
+    assert_eq!(runs.read()[1..], ["{} #1, {} #1"]);
+}
+
+#[tokio::test]
 async fn event_interrupted_three_times_is_dead_lettered_until_replayed() {
     let (fixture, audit, ..) = with_store(interrupted("e-1", 3)).await;
     let runs = listen(&audit, "mail.sent", attempt, ok).await;

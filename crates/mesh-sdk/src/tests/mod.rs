@@ -1,5 +1,6 @@
 //! Tests against the in-memory broker on a manual clock.
 
+mod batches;
 mod busy;
 mod close;
 mod cutover;
@@ -9,6 +10,7 @@ mod health;
 pub(crate) mod log;
 mod order;
 mod publish;
+mod rate;
 mod recovery;
 mod retry;
 mod scopes;

@@ -18,6 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use super::*;
+use crate::sdks::Sdk;
 
 const MODULE_VARIABLE: &str = "MESH_TEST_TRANSFER_MODULE";
 const REPLICAS: [&str; 4] = ["payer", "payer", "payee", "payee"];
@@ -97,11 +98,26 @@ async fn replica() -> Result {
     Ok(service.run().await?)
 }
 
-fn spawn(rig: &Rig, database: &PostgresServer, name: &str) -> Child {
+#[derive(Clone, Copy)]
+enum Languages {
+    Rust,
+    PythonAndTypeScript,
+}
+
+fn spawn(rig: &Rig, database: &PostgresServer, languages: Languages, name: &str) -> Child {
     let log = rig.dir.path().join(format!("logs/{name}.log"));
     let log = fs::File::options().create(true).append(true).open(log).unwrap();
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--nocapture", "--exact", "cutover::transfers::replica"]).current_dir(&rig.dir);
+    let line = match (languages, name) {
+        (Languages::Rust, _) => {
+            let arguments =
+                ["--nocapture", "--exact", "cutover::transfers::replica"].map(Into::into);
+            [[std::env::current_exe().unwrap().into()].as_slice(), &arguments].concat()
+        }
+        (Languages::PythonAndTypeScript, "payer") => Sdk::Python.program(name).into(),
+        (Languages::PythonAndTypeScript, _) => Sdk::TypeScript.program(name).into(),
+    };
+    let mut command = Command::new(&line[0]);
+    command.args(&line[1..]).current_dir(&rig.dir).env("MESH_BIN", env!("CARGO_BIN_EXE_mesh"));
     command.env(MODULE_VARIABLE, name).env("DATABASE_URL", database.url());
     command.env("MESH_CREDENTIAL", format!("credentials/n1.{name}.json"));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
@@ -145,6 +161,17 @@ enum Fault {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_every_transfer_takes_effect_once() {
+    transfer_through_faults(Languages::Rust).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_every_transfer_takes_effect_once_in_python_and_typescript() {
+    transfer_through_faults(Languages::PythonAndTypeScript).await;
+}
+
+#[expect(clippy::print_stderr, reason = "reports the times")]
+async fn transfer_through_faults(languages: Languages) {
     schedule::declare(Weight::Heavy);
     let mut database = PostgresServer::launch().await.unwrap();
     let pool = PgPool::connect(&database.url()).await.unwrap();
@@ -158,7 +185,7 @@ async fn full_tier_every_transfer_takes_effect_once() {
     }
     rig.write("mesh.toml", &mesh_file);
     rig.expect(0, "mesh apply --yes").await;
-    let mut replicas = REPLICAS.map(|name| spawn(&rig, &database, name));
+    let mut replicas = REPLICAS.map(|name| spawn(&rig, &database, languages, name));
 
     let faults = [
         Fault::KillReplicas([0, 2]),
@@ -185,7 +212,7 @@ async fn full_tier_every_transfer_takes_effect_once() {
             Fault::KillReplicas(indexes) => {
                 for index in indexes {
                     replicas[index].kill().await.unwrap();
-                    replicas[index] = spawn(&rig, &database, REPLICAS[index]);
+                    replicas[index] = spawn(&rig, &database, languages, REPLICAS[index]);
                 }
             }
             Fault::KillDatabase => {

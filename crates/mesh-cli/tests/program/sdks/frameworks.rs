@@ -26,7 +26,7 @@ use super::*;
 
 const PYTHON_PACKAGES: &str = "django==5.2.20 fastapi==0.170.12 flask==3.1.3 gevent==26.9.0 \
     gunicorn==27.0.1 httpx==0.29.0 opentelemetry-sdk==1.46.2 psycopg[binary]==3.3.11 pytest==9.2.0 \
-    pytest-asyncio==1.5.0 uvicorn==0.59.0 uvloop==0.24.0";
+    pytest-asyncio==1.5.0 sqlalchemy==2.1.11 uvicorn==0.59.0 uvloop==0.24.0";
 /// The OpenTelemetry SDK does not support version 1.10 of its API.
 const NODE_PACKAGES: &str = "@opentelemetry/api@1.9.1 @opentelemetry/sdk-trace-node@2.12.2 \
     express@5.3.0 vitest@5.1.2";
@@ -198,17 +198,31 @@ for order in range(500): shop.blocking.publish('order.placed', order)";
     run(shop.bus.command(&python("-c")).arg(script));
 }
 
+fn django_settings(database: &PostgresServer) -> String {
+    format!(
+        "DATABASES = {{'default': {{'ENGINE': 'django.db.backends.postgresql', 'NAME': 'postgres',
+            'USER': 'postgres', 'HOST': '127.0.0.1', 'PORT': {}}}}}",
+        database.address().port()
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier"]
+async fn full_tier_sqlalchemy_and_django_use_the_inbox_and_the_outbox() {
+    let site = postgres::Site::start().await;
+    site.bus.write("settings.py", &django_settings(&site.database));
+    for file in ["stock_sqlalchemy.py", "stock_atomic.py"] {
+        let settings = command_line("env", "DJANGO_SETTINGS_MODULE=settings");
+        site.assert_reserves_once(&[settings, python(file)].concat()).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier"]
 async fn full_tier_django_handler_outlasts_a_restart_of_its_database() {
     let shop = Shop::new(Sdk::Python).await;
     let mut database = PostgresServer::launch().await.unwrap();
-    let settings = format!(
-        "DATABASES = {{'default': {{'ENGINE': 'django.db.backends.postgresql', 'NAME': 'postgres',
-            'USER': 'postgres', 'HOST': '127.0.0.1', 'PORT': {}}}}}",
-        database.address().port()
-    );
-    shop.bus.write("settings.py", &settings);
+    shop.bus.write("settings.py", &django_settings(&database));
     let create = "from django.db import connection
 connection.cursor().execute('CREATE TABLE reservations (id integer PRIMARY KEY)')";
     let django = |arguments| {

@@ -3,6 +3,8 @@
 
 mod artefacts;
 mod frameworks;
+mod pacing;
+mod postgres;
 mod round_trip;
 
 use std::ffi::OsString;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mesh_core::event::{DeliverySettings, RetryPolicy};
+use mesh_core::event::{DeliverySettings, Rate, RetryPolicy};
 use mesh_core::topology::{ConsumerConfig, ConsumerRef, StreamName};
 
 use crate::genesis::alarm::{Alarm, AlarmKind as Kind};
@@ -115,9 +115,14 @@ impl Progress<'_> {
         Duration::from_secs(self.status.oldest_unsettled_seconds.unwrap_or(0))
     }
 
-    /// The time for which events have waited, and none has been finished.
+    /// The time for which events have waited, and none has been finished, beyond what a rate explains.
     fn stalled_for(&self) -> Duration {
-        self.since_ack.map_or(self.age(), |elapsed| elapsed.min(self.age()))
+        let silence = self.since_ack.map_or(self.age(), |elapsed| elapsed.min(self.age()));
+        silence.saturating_sub(self.rate().map_or(Duration::ZERO, Rate::interval))
+    }
+
+    fn rate(&self) -> Option<Rate> {
+        self.delivery?.rate
     }
 
     /// Finds out why a consumer that has a subscriber is late.
@@ -132,6 +137,10 @@ impl Progress<'_> {
         // Events in flight can be waiting too: for their key, for a handler or for a retry.
         let is_blocking = has_waiting || in_flight > 1 && (config.ordered || redelivered > 0);
         let stalled_for = self.stalled_for();
+        // A backlog is the purpose of a rate.
+        if self.rate().is_some() && stalled_for < STALL_TIME {
+            return None;
+        }
         let is_overdue =
             delivery.is_some_and(|it| stalled_for >= longest_silence(&it) + STALL_MARGIN);
 
@@ -234,6 +243,19 @@ mod tests {
     fn progress(status: &ConsumerStatus, ordered: bool) -> Progress<'_> {
         let config = ConsumerConfig { ordered, ..ConsumerConfig::for_stream(StreamName::Events) };
         Progress { status, config, since_ack: None, is_retrying: false, delivery: None }
+    }
+
+    #[test]
+    fn backlog_of_a_module_with_a_rate_is_reported_only_if_it_stops_moving() {
+        let status = status(5000, 1, 0, 3600);
+        let mut delivery = DeliverySettings::default();
+        delivery.rate = Some(Rate::per_minute(1));
+        for (since_ack, is_reported) in [(0, false), (89, false), (90, true)] {
+            let since_ack = Some(Duration::from_secs(since_ack));
+            let progress =
+                Progress { delivery: Some(delivery), since_ack, ..progress(&status, false) };
+            assert_eq!(progress.alarm().is_some(), is_reported, "{since_ack:?}");
+        }
     }
 
     #[test]

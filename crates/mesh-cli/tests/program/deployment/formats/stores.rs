@@ -17,7 +17,7 @@ use mesh_federation::lease::{FederationFacade, FederationOptions};
 use mesh_federation::security::Signer;
 use mesh_federation::session::SessionDirectory;
 use mesh_manifest::{Mesh, ModuleManifest};
-use mesh_postgres::PostgresStore;
+use mesh_postgres::{PostgresStore, PublishOptions};
 use mesh_sdk::memory::InMemoryMesh;
 use mesh_service::{Event, Service};
 use mesh_simulation::clock::ManualClock;
@@ -91,6 +91,9 @@ async fn record_postgres(project: &Project) {
     let service = Service::<()>::new("mail").emits::<Sent>();
     let (_, outbox) = mesh_postgres::attach(service, &pool).await.unwrap();
     outbox.publish(&mut pool.acquire().await.unwrap(), "key", &Sent("letter")).await.unwrap();
+    let later = PublishOptions::new().at(std::time::UNIX_EPOCH);
+    let mut connection = pool.acquire().await.unwrap();
+    outbox.publish_with(&mut connection, "key", &Sent("reminder"), later).await.unwrap();
 
     let mut pg_dump = Command::new(install::find_postgres().unwrap().join("pg_dump"));
     let dump = pg_dump.args(["--inserts", "--no-owner", &server.url()]).output().unwrap();
@@ -123,11 +126,14 @@ async fn postgres_remembers_events_and_publishes_its_outbox() {
         let connection = mesh.module(&node, &"mail".parse().unwrap()).unwrap();
         let _running = service.start_on(connection).await.unwrap();
         let admin = mesh.controller().require_log().unwrap();
-        let first = || admin.read(StreamName::Events, Position::Next { from: 1, filter: None });
-        wait_until(async || first().await.unwrap().is_some()).await;
-        let event = first().await.unwrap().unwrap().message;
-        assert_eq!(event.subject().as_str(), "mesh.events.mail.sent");
-        assert_eq!(text(event.payload()), r#""letter""#);
+        let has_delayed = project.read("dump.sql").contains("_mesh.delayed");
+        let bodies = [r#""letter""#, r#""reminder""#];
+        for (from, body) in (1..).zip(&bodies[..=usize::from(has_delayed)]) {
+            let read = || admin.read(StreamName::Events, Position::Next { from, filter: None });
+            let event = wait_until(async || read().await.unwrap()).await.message;
+            assert_eq!(event.subject().as_str(), "mesh.events.mail.sent");
+            assert_eq!(text(event.payload()), *body);
+        }
     }
 }
 
