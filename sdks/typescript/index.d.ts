@@ -194,7 +194,7 @@ export class TestMesh {
    */
   settle(options?: { timeoutMs?: number }): Promise<History>;
 
-  /** Lets `durationMs` pass, and settles. Each delayed event is published and handled at its own time. */
+  /** Settles, lets `durationMs` pass, and settles again. Each delayed event is handled at its own time. */
   advance(durationMs: number, options?: { timeoutMs?: number }): Promise<History>;
 
   /** Cancels the running handlers, and stops the service. */

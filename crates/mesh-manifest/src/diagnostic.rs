@@ -242,8 +242,8 @@ diagnostic_kinds! {
         max: Duration,
     } => "bad-duration", "write it as `30s` or `1m 30s`";
     /// An invalid [`Rate`](mesh_core::event::Rate).
-    #[error("{} is not a rate of at least 12/h", quoted(.0))]
-    Rate(String) => "bad-rate", "write it as `10/s`, `600/min` or `100/h`, with a whole number";
+    #[error("{} is not a whole number with /s, /min or /h, or is below 12/h", quoted(.0))]
+    Rate(String) => "bad-rate", "write it as `10/s`, `600/min` or `100/h`";
     /// An invalid [`SyncInterval`](super::SyncInterval).
     #[error("{} is neither \"always\" nor a duration from 1s to 1h", quoted(.0))]
     SyncInterval(String) => "bad-sync-interval", "write it as `always` or `2m`";

@@ -53,8 +53,14 @@ END $$;
 CREATE FUNCTION _mesh.cancel(_module text, _name text, _id text) RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
 BEGIN
-    DELETE FROM _mesh.delayed WHERE id = _id AND name = _name AND module = _module;
-    RETURN FOUND;
+    -- A transaction that has deleted the row first may have added its replacement.
+    WHILE EXISTS (SELECT FROM _mesh.delayed WHERE id = _id AND name = _name AND module = _module) LOOP
+        DELETE FROM _mesh.delayed WHERE id = _id AND name = _name AND module = _module;
+        IF FOUND THEN
+            RETURN true;
+        END IF;
+    END LOOP;
+    RETURN false;
 END $$;
 
 -- Inbox -------------------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 //! Migrations, and the connections that do not belong to the application's pool.
 
+use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -149,7 +150,10 @@ pub enum SessionError {
     /// A pooler has refused or dropped the session's settings.
     #[error(transparent)]
     Pooler(sqlx::Error),
-    /// Any other cause, such as an unknown database or an untrusted certificate.
+    /// The server has no TLS, or a certificate is untrusted or unreadable.
+    #[error(transparent)]
+    Tls(sqlx::Error),
+    /// Any other cause, such as an unknown database.
     #[error(transparent)]
     Other(sqlx::Error),
 }
@@ -169,9 +173,13 @@ pub async fn probe(pool: &PgPool) -> Result<(), SessionError> {
     };
     let code = error.as_database_error().and_then(|error| error.code()).unwrap_or_default();
     let kind = match (&error, &*code) {
-        // rustls reports a certificate in this way.
-        (sqlx::Error::Io(error), _) if error.kind() == io::ErrorKind::InvalidData => {
-            SessionError::Other
+        (sqlx::Error::Tls(_), _) => SessionError::Tls,
+        // These come from a certificate, or from a file that the options name.
+        (sqlx::Error::Io(error), _)
+            if matches!(error.kind(), InvalidData | NotFound | PermissionDenied)
+                && pool.connect_options().get_socket().is_none() =>
+        {
+            SessionError::Tls
         }
         (sqlx::Error::Io(_), _) | (_, "57P03" | "53300") => SessionError::Unavailable,
         (_, "28000" | "28P01") => SessionError::Login,

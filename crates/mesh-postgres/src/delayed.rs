@@ -98,7 +98,8 @@ impl Schedule {
 
     /// Moves the `limit` events that have been due for longest into the outbox. Returns their number.
     pub(crate) async fn move_due(&self, on: &mut PgConnection, limit: i64) -> sqlx::Result<i64> {
-        // A locked row is being cancelled.
+        // A locked row is being cancelled. Each gets its position here, because the triggers would make
+        // the relay wait for the applications' locks on its key.
         let sql = "WITH due AS (
                 DELETE FROM _mesh.delayed WHERE number = ANY (ARRAY(
                     SELECT number FROM _mesh.delayed
@@ -106,9 +107,10 @@ impl Schedule {
                         AND due_at <= coalesce(timestamptz 'epoch' + $2 * interval '1 ms', now())
                     ORDER BY due_at, number LIMIT $4 FOR UPDATE SKIP LOCKED))
                 RETURNING *)
-            INSERT INTO _mesh.outbox
-                (key, module, name, id, cause, traceparent, tracestate, baggage, schema, headers, data)
-            SELECT key, module, name, id, cause, traceparent, tracestate, baggage, schema, headers, data
+            INSERT INTO _mesh.outbox (position,
+                key, module, name, id, cause, traceparent, tracestate, baggage, schema, headers, data)
+            SELECT nextval('_mesh.outbox_position'),
+                key, module, name, id, cause, traceparent, tracestate, baggage, schema, headers, data
             FROM due ORDER BY due_at, number";
         let (now, ignored) = self.view();
         let query = sqlx::query(sql).bind(&self.module).bind(now).bind(ignored).bind(limit);

@@ -118,8 +118,8 @@ impl Outbox {
 
     /// Like [`publish`](Self::publish), with a delay, an ID or headers.
     ///
-    /// A delayed event takes its place among those of its key when it is due, and is never published
-    /// before that.
+    /// A delayed event is never published early. It takes its place among those of its key when the relay
+    /// finds it due.
     ///
     /// ```
     /// # #[derive(serde::Serialize)] struct Expired { id: i64 }

@@ -24,7 +24,15 @@ from typing import Any, NoReturn, Self, TypedDict, TypeVar, Unpack, cast
 from ._errors import MeshError, Reject, Retry, ToolFailure
 from ._payloads import Undecodable, encode
 from ._runtime import Message, Runtime
-from ._statements import OutboxOptions, Statement, inbox_statement, outbox_params, require_postgres, to_statement
+from ._statements import (
+    OutboxOptions,
+    Statement,
+    inbox_statement,
+    long_millis,
+    outbox_params,
+    require_postgres,
+    to_statement,
+)
 from ._tracing import span
 from ._types import (
     BatchSubscription,
@@ -429,7 +437,11 @@ class Broker:
         entries = [
             {"pattern": it.pattern, "orderedBy": it.ordered_by, "handler": self._register(it.handler, it.pattern)}
             | {"schema": schemas.get(it.pattern)}
-            | ({"batch": {"size": it.size, "waitMs": millis(it.wait)}} if isinstance(it, BatchSubscription) else {})
+            | (
+                {"batch": {"size": it.size, "waitMs": long_millis(it.wait)}}
+                if isinstance(it, BatchSubscription)
+                else {}
+            )
             for it in subscriptions
         ]
         await self._runtime.request("subscribe", {"subscriptions": entries})

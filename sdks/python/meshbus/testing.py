@@ -110,7 +110,7 @@ class TestMesh:
         return await self.advance(0, timeout)
 
     async def advance(self, duration: float | timedelta, timeout: float = 30) -> History:
-        """Lets `duration` seconds pass, and settles. Each delayed event is published and handled at its own time."""
+        """Settles, lets `duration` seconds pass, and settles again. Each delayed event is handled at its own time."""
         history = await self._send("test.settle", advanceMs=long_millis(duration), timeoutMs=millis(timeout))
         return History(
             {name: [json.loads(body) for body in bodies] for name, bodies in history["published"].items()},

@@ -156,3 +156,31 @@ async fn full_tier_many_delayed_events_outlast_kills() {
     );
     assert!(fixture.lateness().iter().all(|late| *late >= 0));
 }
+
+#[tokio::test]
+async fn cancellation_finds_an_event_that_is_being_postponed_and_the_relay_waits_for_neither() {
+    let fixture = Fixture::start().await;
+    let (_stock, outbox) = fixture.run(stock()).await;
+    let add = async |tx: &mut sqlx::PgConnection, id: &str, delay| {
+        let options = PublishOptions::new().id(id.parse().unwrap()).delay(delay);
+        outbox.publish_with(tx, "key", &Reserved(1), options).await.unwrap();
+    };
+    let mut connection = fixture.pool.acquire().await.unwrap();
+    add(&mut connection, "late", Duration::MAX).await;
+    let mut postponing = fixture.pool.begin().await.unwrap();
+    assert!(outbox.cancel::<Reserved>(&mut postponing, "late").await.unwrap());
+    add(&mut postponing, "late", Duration::MAX).await;
+
+    // The open transaction also holds the lock of the key.
+    outbox.publish(&mut postponing, "key", &Reserved(2)).await.unwrap();
+    sqlx::query("SET CONSTRAINTS ALL IMMEDIATE").execute(&mut *postponing).await.unwrap();
+    add(&mut connection, "due", Duration::ZERO).await;
+    assert_eq!(fixture.published(1).await, [1]);
+
+    let commit = async {
+        wait_for_count(&fixture.pool, "SELECT count(*) FROM pg_locks WHERE NOT granted", 1).await;
+        postponing.commit().await.unwrap();
+    };
+    let (cancelled, ()) = tokio::join!(outbox.cancel::<Reserved>(&mut connection, "late"), commit);
+    assert_eq!((cancelled.unwrap(), count(&fixture.pool, DELAYED).await), (true, 0));
+}

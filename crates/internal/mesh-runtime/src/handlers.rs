@@ -165,12 +165,14 @@ impl RemoteHandlers {
         let limit = self.event_timeout;
         let run = Run { id, method, name: &to.pattern, body, timeout: Some(limit) };
         let result = self.run(run, params).await;
-        if let (Ok(EventResult { outcome, message, .. }), Some(had_outage)) = (&result, had_outage)
-            && outcome == "failed"
+        let has_failed = match &result {
+            Ok(result) => result.outcome == "failed",
+            Err(stopped) => matches!(stopped, Stopped::TimedOut),
+        };
+        if let Some(had_outage) = had_outage.filter(|_| has_failed)
             && had_outage.await
         {
-            let message = format!("PostgreSQL is unavailable: {message}");
-            return Err(HandlerError::store_unavailable(message));
+            return Err(HandlerError::store_unavailable("PostgreSQL is unavailable"));
         }
         match result {
             Ok(result) => to_handler_result(result),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
-use crate::protocol::{self, parse_body};
+use crate::protocol::{self, parse_body, parse_id};
 
 pub(crate) struct Outgoing {
     pub(crate) body: Box<RawValue>,
@@ -39,7 +39,7 @@ impl Outgoing {
             let ids = event_ids?;
             Some(ids.for_key(&format!("{module}.{name}"), &id_key(&body, &headers, &context)))
         };
-        let id = params.id.map(EventId::new).transpose().map_err(Error::invalid)?.or_else(derive);
+        let id = params.id.map(parse_id).transpose()?.or_else(derive);
         Ok(Self { body, id, schema: params.schema, headers, context })
     }
 

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_core::event::EventId;
 use mesh_core::json::JsonText;
 use mesh_core::port::ErrorKind;
 use mesh_postgres::internal::{Attachment, SessionError, Statement, probe};
@@ -18,7 +17,7 @@ use crate::declared::Declared;
 use crate::error::Error;
 use crate::handlers::RemoteHandlers;
 use crate::outgoing::Outgoing;
-use crate::protocol;
+use crate::protocol::{self, parse_id};
 
 pub(crate) const REQUIRED: &str = "the outbox, the inbox and delayed events are kept in PostgreSQL; \
     give the service the option `postgres`";
@@ -62,7 +61,7 @@ impl Database {
 
     pub(crate) fn cancel(&self, params: protocol::Cancel) -> Result<Value, Error> {
         let name = self.declared.own_event(&params.event)?;
-        let id = EventId::new(params.id).map_err(Error::invalid)?;
+        let id = parse_id(params.id)?;
         Ok(to_result(&self.attachment.cancel_statement(name, &id)))
     }
 }
@@ -72,47 +71,70 @@ fn to_result(Statement { sql, parameters }: &Statement) -> Value {
 }
 
 fn parse_url(url: &str) -> Result<PgConnectOptions, Error> {
+    let invalid = |cause: &str| {
+        Error::invalid(format!(
+            "`postgres` is not a URL such as postgres://user:password@host:5432/database, with a \
+             percent-encoded password: {cause}"
+        ))
+    };
+    if !url.starts_with("postgres") {
+        return Err(invalid("it has another beginning"));
+    }
     // sqlx logs the values of the parameters that it does not know, such as `sslpassword`.
     let parsed = tracing::dispatcher::with_default(&Dispatch::none(), || url.parse());
-    let options: PgConnectOptions =
-        parsed.ok().filter(|_| url.starts_with("postgres")).ok_or_else(|| {
-            Error::invalid(
-                "`postgres` is not a URL such as postgres://user:password@host:5432/database?\
-             sslmode=verify-full; percent-encode any special characters in the password",
-            )
-        })?;
+    let options: PgConnectOptions = parsed.map_err(|error| invalid(&describe(&error)))?;
     Ok(options.disable_statement_logging())
+}
+
+/// Returns the message without sqlx's prefix, and without the line in the server's source.
+fn describe(error: &sqlx::Error) -> String {
+    match error {
+        sqlx::Error::Database(error) => error.message().to_owned(),
+        _ => std::error::Error::source(error).unwrap_or(error).to_string(),
+    }
 }
 
 impl From<SessionError> for Error {
     fn from(error: SessionError) -> Self {
-        let (kind, hint) = match error {
-            SessionError::Unavailable(_) => {
-                (ErrorKind::Unavailable, "check the server, and the host and port in `postgres`")
+        use ErrorKind::{Denied, Invalid, Unavailable};
+        let (kind, cause, hint) = match &error {
+            SessionError::Unavailable(cause) => {
+                (Unavailable, cause, "check the server, and the host and port in `postgres`")
             }
-            SessionError::Login(_) => (ErrorKind::Denied, "check the login in `postgres`"),
-            SessionError::Pooler(_) => (
-                ErrorKind::Invalid,
+            SessionError::Login(cause) => (Denied, cause, "check the login in `postgres`"),
+            SessionError::Pooler(cause) => (
+                Invalid,
+                cause,
                 "`postgres` must bypass a connection pooler, which your own connections can still use",
             ),
-            SessionError::Other(_) => (ErrorKind::Invalid, "check the URL in `postgres`"),
+            SessionError::Tls(cause) => (
+                Invalid,
+                cause,
+                "check the TLS settings in `postgres`; `sslrootcert` must be the file of the authority \
+                 that has issued the server's certificate, or absent for the system's authorities",
+            ),
+            SessionError::Other(cause) => (Invalid, cause, "check the URL in `postgres`"),
         };
-        Self::new(kind, format!("cannot connect to PostgreSQL: {error}; {hint}"))
+        Self::new(kind, format!("cannot connect to PostgreSQL: {}; {hint}", describe(cause)))
     }
 }
 
 impl From<mesh_postgres::Error> for Error {
     fn from(error: mesh_postgres::Error) -> Self {
+        use mesh_postgres::Error::{Connect, Database, Migrate};
         const INSUFFICIENT_PRIVILEGE: &str = "42501";
-        match &error {
-            mesh_postgres::Error::Migrate(sqlx::Error::Database(cause))
-                if cause.code().as_deref() == Some(INSUFFICIENT_PRIVILEGE) =>
-            {
-                let hint = "start the service once with a role that may create and change it";
-                Self::new(ErrorKind::Denied, format!("{error}; {hint}"))
-            }
-            mesh_postgres::Error::Privileges { .. } => Self::new(ErrorKind::Denied, error),
-            _ => Self::new(ErrorKind::Unavailable, error),
+        let (Connect(cause) | Database(cause) | Migrate(cause)) = &error else {
+            return Self::new(ErrorKind::Denied, error);
+        };
+        let message = format!("cannot prepare the schema `_mesh`: {}", describe(cause));
+        match cause.as_database_error().and_then(|cause| cause.code()).as_deref() {
+            Some(INSUFFICIENT_PRIVILEGE) => Self::new(
+                ErrorKind::Denied,
+                format!(
+                    "{message}; start the service once with a role that may create and change it"
+                ),
+            ),
+            _ => Self::new(ErrorKind::Unavailable, message),
         }
     }
 }

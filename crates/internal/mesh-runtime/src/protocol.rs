@@ -144,7 +144,7 @@ pub(crate) struct Subscription {
 pub(crate) struct BatchLimits {
     /// Any value, so that a wrong one gets the message that names the limits.
     pub(crate) size: serde_json::Value,
-    pub(crate) wait_ms: u32,
+    pub(crate) wait_ms: u64,
 }
 
 #[derive(Deserialize)]
@@ -346,4 +346,8 @@ impl RunResult for CallResult {
 pub(crate) fn parse_body(body: Option<String>) -> Result<Box<RawValue>, Error> {
     let body = body.ok_or_else(|| Error::invalid_params("missing field `body`"))?;
     RawValue::from_string(body).map_err(|error| Error::invalid(format!("invalid body: {error}")))
+}
+
+pub(crate) fn parse_id(id: String) -> Result<EventId, Error> {
+    EventId::new(id).map_err(|error| Error::invalid(format!("invalid event ID: {error}")))
 }

@@ -334,7 +334,7 @@ impl Module {
                 self.declared.subscribe_options(&pattern, ordered_by, schema.as_deref())?;
             let limits = batch.map(|protocol::BatchLimits { size, wait_ms }| {
                 let size = size.as_u64().and_then(|size| size.try_into().ok()).unwrap_or(0);
-                let limits = BatchLimits::new(size, millis(wait_ms));
+                let limits = BatchLimits::new(size, Duration::from_millis(wait_ms));
                 limits.map_err(|error| Error::invalid(format!("{pattern}: {error}")))
             });
             let subscriber = Subscriber { handler, pattern, database: self.database.clone() };

@@ -118,9 +118,10 @@ impl TestMesh {
         duration: Duration,
         timeout: Duration,
     ) -> Result<(), Error> {
+        // The time counts from when the waiting events have been handled, and have added their own.
+        self.settle(handlers, timeout).await?;
         let end = self.clock.monotonic().saturating_add(duration);
         loop {
-            self.settle(handlers, timeout).await?;
             let next = self.events.lock().last_key_value().map_or(1, |(sequence, _)| sequence + 1);
             let events = self.read(StreamName::Events, next).await?;
             self.events.lock().extend(events);
@@ -134,6 +135,7 @@ impl TestMesh {
                 None => None,
             };
             self.clock.skip(next_event.map_or(remaining, |next| next.min(remaining)));
+            self.settle(handlers, timeout).await?;
         }
     }
 

@@ -59,7 +59,7 @@ struct Followers {
 
 struct Follower {
     event: ReceivedEvent,
-    /// Counts the event in the pool until the batch starts.
+    /// Counts a full batch in the pool until it starts.
     _share: Share,
     /// Is sent a value if the batch succeeds, and dropped otherwise.
     success: oneshot::Sender<()>,
@@ -129,6 +129,7 @@ impl Batcher {
             let mut followers = batch.followers.lock();
             let room = (size - 1).saturating_sub(followers.waiting.len());
             if room > 0 && !followers.has_started {
+                task.permit.join_batch(room == 1);
                 let (sender, success) = oneshot::channel();
                 let follower =
                     Follower { event, _share: task.permit.take_share(), success: sender };
@@ -141,6 +142,7 @@ impl Batcher {
                 return Role::Follower { batch: Weak::clone(&newest), number, success };
             }
         }
+        task.permit.join_batch(size == 1);
         let batch = Arc::default();
         *newest = Arc::downgrade(&batch);
         Role::Leader(batch, Box::new(event))

@@ -8,7 +8,8 @@
 //! event is runnable from its arrival, except while it waits for something else. The worker takes
 //! another event only while there are fewer runnable events than permits.
 //!
-//! An event that gathers for a batch counts as its share of one handler, and the running batch as one.
+//! An event on its way to a batch counts as its share of one handler, and a full or running batch as one.
+//! A batch that is filling counts as nothing, or those of two handlers could keep each other from filling.
 //! With a rate, the worker also takes an event only when no other is about to start, so the backlog waits
 //! in the broker.
 //!
@@ -222,6 +223,12 @@ impl Permit {
     /// Records that the event's handler, or the batch that it leads, is starting.
     pub(super) fn start(&mut self, is_batch: bool) {
         self.share.set(if is_batch { WHOLE } else { self.share.runnable }, 0);
+    }
+
+    /// Records that the event has joined a batch. The one that fills it counts for all of them.
+    pub(super) fn join_batch(&mut self, fills_it: bool) {
+        let load = if fills_it { WHOLE } else { 0 };
+        self.share.set(load, load);
     }
 
     /// Hands the event's share over to its batch.

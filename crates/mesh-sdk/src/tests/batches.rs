@@ -103,3 +103,19 @@ async fn revoked_events_leave_their_batch() {
     // This transport signals a loss only to those that wait for it, so the leader stays.
     assert_eq!((runs.read(), fake.calls.count("nak")), (vec!["0 #1, 1 #1, 2 #1".into()], 2));
 }
+
+#[tokio::test]
+async fn batches_of_two_handlers_do_not_keep_each_other_from_filling() {
+    for (delivery, concurrency) in [("", 1), ("rate = '100/s'", 16)] {
+        let fixture = Fixture::new().await;
+        let audit = rate::audit(&fixture, delivery).concurrency(concurrency).build().unwrap();
+        let sent = listen(&audit, "mail.sent", 10, ok).await;
+        let lost = listen(&audit, "mail.lost", 10, ok).await;
+        for name in ["sent", "lost"].repeat(20) {
+            fixture.mail.publish(name, &0).await.unwrap();
+        }
+        fixture.run_until_idle().await;
+        fixture.advance(SECOND / 2).await;
+        assert_eq!([sizes(&sent), sizes(&lost)], [[10, 10]; 2]);
+    }
+}

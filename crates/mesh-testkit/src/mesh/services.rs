@@ -100,12 +100,13 @@ impl TestMesh {
             .unwrap_or_else(|| fail(&format!("{module} already runs on all of its nodes")))
     }
 
-    /// Lets `duration` pass, and [settles](Self::settle). Each delayed event of an outbox is published
-    /// and handled at its own time, also if it was added on the way.
+    /// [Settles](Self::settle), lets `duration` pass, and settles again. Each delayed event of an outbox
+    /// is published and handled at its own time, also if it was added on the way.
     ///
     /// # Panics
     /// Panics like `settle`.
     pub async fn advance(&self, duration: Duration) -> History {
+        self.settle().await;
         let end = self.clock().monotonic().saturating_add(duration);
         loop {
             let history = self.settle().await;
