@@ -164,7 +164,7 @@ impl RemoteHandlers {
         let had_outage = to.attachment().map(Attachment::watch_for_outage);
         let limit = self.event_timeout;
         let run = Run { id, method, name: &to.pattern, body, timeout: Some(limit) };
-        let result = self.run(run, params).await;
+        let result = self.run::<EventResult>(run, params).await;
         let has_failed = match &result {
             Ok(result) => result.outcome == "failed",
             Err(stopped) => matches!(stopped, Stopped::TimedOut),
