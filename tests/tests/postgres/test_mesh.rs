@@ -65,15 +65,17 @@ async fn advance_stops_at_each_delayed_event_and_ignores_those_of_earlier_tests(
         Ok(tx.publish_with(0, &Reserved(0), PublishOptions::new().delay(100 * DAY)).map(drop)?)
     }
     let fixture = Fixture::start().await;
-    for _ in 0..2 {
-        let (stock, outbox) = fixture.attach(stock().on(inbox(repeat))).await;
-        let mesh = TestMesh::run([stock]).await.unwrap();
-        let mut connection = fixture.pool.acquire().await.unwrap();
+    let mut connection = fixture.pool.acquire().await.unwrap();
+    let mut add = async |outbox: Outbox| {
         let tomorrow = PublishOptions::new().at(std::time::SystemTime::now() + DAY);
         outbox.publish_with(&mut connection, 0, &Reserved(0), tomorrow).await.unwrap();
-        for (duration, expected) in [(DAY / 2, 0), (DAY / 2, 1), (299 * DAY, 3), (DAY, 4)] {
-            assert_eq!(mesh.advance(duration).await.events("stock.reserved").len(), expected);
-        }
+    };
+    add(fixture.attach(stock()).await.1).await;
+    let (stock, outbox) = fixture.attach(stock().on(inbox(repeat))).await;
+    let mesh = TestMesh::run([stock]).await.unwrap();
+    add(outbox).await;
+    for (duration, expected) in [(DAY / 2, 0), (DAY / 2, 1), (299 * DAY, 3), (DAY, 4)] {
+        assert_eq!(mesh.advance(duration).await.events("stock.reserved").len(), expected);
     }
 }
 
